@@ -2,8 +2,8 @@
 //!
 //! Nothing here uses an actor, an async runtime, a socket, a store or a clock.
 //!
-//! The quick build has no link-time optimization, so small functions that other crates call for
-//! each message are `#[inline]`.
+//! The development build has no link-time optimization, so small functions that other crates call
+//! for each message are `#[inline]`.
 
 pub mod auth;
 pub mod backup;

@@ -11,8 +11,10 @@ use std::sync::Arc;
 
 use crate::base::TREE_ENTRY;
 
+/// The number of records in a block: one for each bit of [`Block::present`].
 const BLOCK_LEN: u64 = 32;
 
+/// A map from numbers to small records, stored in blocks of consecutive numbers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BlockMap<T> {
     /// The blocks, keyed by record number / 32. No block is empty.
@@ -22,7 +24,7 @@ pub(crate) struct BlockMap<T> {
 
 #[derive(Clone, Debug)]
 struct Block<T> {
-    /// Bit n: `slots[n]` holds a record.
+    /// Bit `n` is set if `slots[n]` holds a record.
     present: u32,
     slots: [T; BLOCK_LEN as usize],
 }
@@ -36,15 +38,25 @@ impl<T: Copy + Default> Block<T> {
     }
 }
 
-/// The set bits of `bits`, ascending.
+/// The positions of the set bits of `bits`, ascending.
 fn ones(mut bits: u32) -> impl Iterator<Item = u32> {
     std::iter::from_fn(move || {
-        let bit = (bits != 0).then(|| bits.trailing_zeros())?;
+        if bits == 0 {
+            return None;
+        }
+        let lowest = bits.trailing_zeros();
+        // Clear the lowest set bit.
         bits &= bits - 1;
-        Some(bit)
+        Some(lowest)
     })
 }
 
+/// The number of the record in this slot of the block with this key.
+fn join(key: u64, slot: u32) -> u64 {
+    key * BLOCK_LEN + u64::from(slot)
+}
+
+/// Splits a record's number into the key of its block and its slot in that block.
 fn split(number: u64) -> (u64, u32) {
     (number / BLOCK_LEN, (number % BLOCK_LEN) as u32)
 }
@@ -67,13 +79,13 @@ impl<T: Copy + Default> BlockMap<T> {
 
     /// The numbers that have records, in ascending ranges that may touch.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = std::ops::Range<u64>> {
-        self.blocks.iter().flat_map(|(key, block)| {
-            let starts = block.present & !(block.present << 1);
-            let ends = block.present & !(block.present >> 1);
-            let number = move |slot| key * BLOCK_LEN + u64::from(slot);
-            ones(starts)
-                .zip(ones(ends))
-                .map(move |(first, last)| number(first)..number(last).saturating_add(1))
+        self.blocks.iter().flat_map(|(&key, block)| {
+            // The first and the last bit of each run of set bits.
+            let firsts = block.present & !(block.present << 1);
+            let lasts = block.present & !(block.present >> 1);
+            ones(firsts)
+                .zip(ones(lasts))
+                .map(move |(first, last)| join(key, first)..join(key, last).saturating_add(1))
         })
     }
 
@@ -81,7 +93,9 @@ impl<T: Copy + Default> BlockMap<T> {
     pub(crate) fn insert(&mut self, number: u64, value: T) {
         let (key, slot) = split(number);
         let block = Arc::make_mut(self.blocks.entry(key).or_insert_with(Block::new));
-        self.len += usize::from(block.present & (1 << slot) == 0);
+        if block.present & (1 << slot) == 0 {
+            self.len += 1;
+        }
         block.present |= 1 << slot;
         block.slots[slot as usize] = value;
     }
@@ -117,7 +131,7 @@ impl<T: Copy + Default> BlockMap<T> {
     pub(crate) fn pop_first(&mut self) -> Option<(u64, T)> {
         let mut block = self.blocks.first_entry()?;
         let slot = block.get().present.trailing_zeros();
-        let number = block.key() * BLOCK_LEN + u64::from(slot);
+        let number = join(*block.key(), slot);
         let value = block.get().slots[slot as usize];
         Arc::make_mut(block.get_mut()).present &= !(1 << slot);
         self.len -= 1;
@@ -128,13 +142,13 @@ impl<T: Copy + Default> BlockMap<T> {
     }
 
     /// Removes the records in `first..=last` for which `wanted` returns true, and passes them to
-    /// `taken` in ascending order. Numbers without a record cost nothing.
+    /// `on_removed` in ascending order. Numbers without a record cost nothing.
     pub(crate) fn extract(
         &mut self,
         first: u64,
         last: u64,
         wanted: impl Fn(&T) -> bool,
-        mut taken: impl FnMut(u64, T),
+        mut on_removed: impl FnMut(u64, T),
     ) {
         if first > last {
             return;
@@ -147,6 +161,8 @@ impl<T: Copy + Default> BlockMap<T> {
                 return;
             };
             let block = Arc::make_mut(block);
+
+            // Mask the slots outside the range.
             let mut inside = block.present;
             if key == first_key {
                 inside &= u32::MAX << first_slot;
@@ -159,7 +175,7 @@ impl<T: Copy + Default> BlockMap<T> {
                 if wanted(&value) {
                     block.present &= !(1 << slot);
                     self.len -= 1;
-                    taken(key * BLOCK_LEN + u64::from(slot), value);
+                    on_removed(join(key, slot), value);
                 }
             }
             if block.present == 0 {
@@ -179,19 +195,12 @@ impl<T: Copy + Default> BlockMap<T> {
         self.iter_from(0)
     }
 
-    /// The same from this number on.
+    /// The records with their numbers, ascending from the number `first` on.
     pub(crate) fn iter_from(&self, first: u64) -> impl Iterator<Item = (u64, &T)> {
-        let records = self
-            .blocks
-            .range(first / BLOCK_LEN..)
-            .flat_map(|(key, block)| {
-                ones(block.present).map(move |slot| {
-                    (
-                        key * BLOCK_LEN + u64::from(slot),
-                        &block.slots[slot as usize],
-                    )
-                })
-            });
+        let blocks = self.blocks.range(first / BLOCK_LEN..);
+        let records = blocks.flat_map(|(&key, block)| {
+            ones(block.present).map(move |slot| (join(key, slot), &block.slots[slot as usize]))
+        });
         records.skip_while(move |(number, _)| *number < first)
     }
 }

@@ -1,6 +1,7 @@
-//! The bounds that only a large run reaches. The simulation shrinks them.
+//! Internal limits of a queue that only a heavy load reaches. The simulation lowers them, so that
+//! its small runs reach them too.
 
-/// A queue's bounds. All replicas of a queue must have the same, and none may be 0.
+/// A queue's internal limits. All replicas of a queue must have the same, and none may be 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
     /// One log entry removes at most this many expired messages; if more are left, another entry
@@ -15,7 +16,8 @@ pub struct Bounds {
     pub dead_letters_max: u32,
     /// How many dead letters one target may leave unanswered.
     pub window: u32,
-    /// The same in bytes. All targets together may have twice as much.
+    /// How many bytes of dead letters one target may leave unanswered. All targets together may
+    /// have twice as much.
     pub window_bytes: u32,
     /// A stream knows this many producers' names, and as many stored offsets. It forgets those that
     /// were written longest ago.
@@ -23,6 +25,7 @@ pub struct Bounds {
 }
 
 impl Bounds {
+    /// The limits in production.
     pub const DEFAULT: Self = Self {
         expired_max: 10_000,
         dead_letters_throttled: 50_000,

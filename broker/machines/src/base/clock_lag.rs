@@ -8,14 +8,15 @@ use warren_proto::{queue, version};
 
 use super::Base;
 
-/// A command whose sender's clock is this close to the queue's time is taken to have the same time.
-/// The difference then is its way to the queue, or skew that the nodes tolerate.
+/// If the clock of a command's sender is this close to the queue's time, the two count as the same
+/// time. The difference is then the command's transit time, or skew that the nodes tolerate.
 const SAME_TIME_MS: u64 = 10_000;
 
-/// What the log has said about the lag of its timestamps.
+/// How far the timestamps of a queue's log lag behind the time that the nodes agree on, and during
+/// which period they have lagged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ClockLag {
-    /// `None` while the nodes agree on no time.
+    /// The current lag; `None` while the nodes agree on no time.
     lag_ms: Option<u64>,
     /// The timestamp of the first entry that has ever lagged.
     first_began_ms: Option<u64>,
@@ -65,8 +66,8 @@ impl ClockLag {
         queue_ms.saturating_add(self.lag_ms.unwrap_or(0))
     }
 
-    /// From when to count the age of something with this timestamp. If the timestamp may have
-    /// lagged, the jump at the lag's end is no part of that age.
+    /// The time from which to count the age of a message with this timestamp. If the timestamp may
+    /// have lagged, that is the end of the lag, so that the jump in time does not age the message.
     pub(crate) fn age_start_ms(self, stamp_ms: u64) -> u64 {
         match self.first_began_ms {
             Some(began_ms) if stamp_ms >= began_ms => stamp_ms.max(self.last_ended_ms),
@@ -76,8 +77,9 @@ impl ClockLag {
 }
 
 impl Base {
-    /// Converts a deadline in a command to the queue's time. The command was sent when the
-    /// deadline's clock showed `sent_ms`. A deadline of 0 is none, and a `sent_ms` of 0 is unknown.
+    /// Converts a deadline in a command from its sender's clock to the queue's time. `sent_ms` is
+    /// what that clock showed when the command was sent, or 0 if that is unknown. A deadline of 0
+    /// means none, and stays 0.
     pub(crate) fn to_queue_ms(&self, deadline_ms: u64, sent_ms: u64) -> u64 {
         let has_same_time = sent_ms == 0 || sent_ms.abs_diff(self.now_ms) < SAME_TIME_MS;
         if deadline_ms == 0 || has_same_time || self.version < version::CLOCK_LAG {

@@ -2,8 +2,9 @@
 //!
 //! The queue starts with the settings from its declaration, which every replica knows. Later
 //! settings come through the log, each with a version. The machine ignores versions that are not
-//! newer than the current one, so every new leader can send the latest settings again. Those that
-//! the first release did not know always come that way, even from arguments.
+//! newer than the current one, so every new leader can send the latest settings again. Settings
+//! that the first release did not know always come through the log, even if the declaration has
+//! them.
 //!
 //! New length limits apply at once. A new message TTL or retry delay applies only to messages that
 //! are published or requeued afterwards. If `x-expires` changes, the queue's idle time starts
@@ -51,6 +52,7 @@ pub(crate) fn apply(machine: &mut impl Rules, configure: &Configure) {
         base.totals.malformed += 1;
         return;
     };
+
     machine.reconfigure(&config);
     let base = machine.base_mut();
     if config.settings.grouping.is_some() {

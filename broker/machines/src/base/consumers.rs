@@ -13,6 +13,7 @@
 //! In a quorum queue, a new consumer with a higher priority replaces the active one as soon as the
 //! active one has settled its deliveries.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
@@ -28,10 +29,12 @@ pub const UNWRITTEN_MAX: u64 = 2_000;
 /// with the size of the largest one.
 pub const UNWRITTEN_BYTES_MAX: u64 = 8 << 20;
 
+/// One consumer of a queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Consumer {
     /// The slot of the consumer's session.
     pub(crate) session: u32,
+    /// The command that started the consumer. The queue keeps the current credit in it.
     pub(crate) attach: Attach,
     /// The consumer's position in the order of attachment; later consumers have higher values.
     pub(crate) order: u64,
@@ -51,82 +54,84 @@ pub(crate) struct Consumer {
     in_rotation: bool,
 }
 
+/// A consumer's claim to be the single active one. The greater rank wins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ConsumerRank {
+    /// False for an AMQP 1.0 link that is paused after a timeout, which ranks below all others.
+    is_unpaused: bool,
+    priority: i64,
+}
+
 impl Consumer {
+    /// A consumer of the session in this slot that has had no deliveries.
     pub(crate) fn new(session: u32, attach: Attach) -> Self {
-        let order = 0;
-        let last_id = 0;
-        let written = 0;
-        let unsettled = 0;
-        let cancelled = false;
-        let is_standby = false;
-        let in_rotation = false;
         Self {
             session,
             attach,
-            order,
-            last_id,
-            written,
-            unsettled,
-            cancelled,
-            is_standby,
-            in_rotation,
+            order: 0,
+            last_id: 0,
+            written: 0,
+            unsettled: 0,
+            cancelled: false,
+            is_standby: false,
+            in_rotation: false,
         }
     }
 
-    /// Whether this is a consumer in the eyes of clients and operators: not cancelled, and not a
-    /// mover.
+    /// Whether clients and operators see this as a consumer: it is not cancelled, and is not a
+    /// *mover*, with which an operator moves messages to another queue.
     pub(crate) fn is_counted(&self) -> bool {
         !self.cancelled && !self.attach.is_mover
     }
 
-    /// Whether the consumer has link credit.
+    /// Whether the consumer is an AMQP 1.0 link, whose deliveries are limited by link credit.
     pub(crate) fn is_link(&self) -> bool {
         self.attach.upto.is_some()
     }
 
-    /// The higher rank becomes the single active consumer. A link that is paused after a timeout
-    /// ranks below all others.
-    fn rank(&self) -> (bool, i64) {
+    fn rank(&self) -> ConsumerRank {
         let is_paused = self.is_link() && self.attach.allowance == Some(0);
-        (!is_paused, self.attach.priority)
+        ConsumerRank {
+            is_unpaused: !is_paused,
+            priority: self.attach.priority,
+        }
     }
 
     /// Whether the consumer may get another message now.
     pub(crate) fn has_credit(&self) -> bool {
-        if self.cancelled
-            || self.is_standby
-            || self.attach.is_suspended
-            || self.is_allowance_used_up()
-        {
-            return false;
-        }
-        self.has_link_credit() && self.has_prefetch_credit()
+        let is_stopped = self.cancelled || self.is_standby || self.attach.is_suspended;
+        !is_stopped
+            && !self.is_allowance_used_up()
+            && self.has_link_credit()
+            && self.has_prefetch_credit()
     }
 
-    /// How many more messages the consumer could take.
+    /// How many more messages the consumer could take, at most [`UNWRITTEN_MAX`].
     fn demand(&self) -> u64 {
-        let Attach {
-            no_ack,
-            prefetch,
-            allowance,
-            upto,
-            ..
-        } = self.attach;
+        let attach = &self.attach;
         if !self.has_credit() {
             // A channel gives a consumer a share of its prefetch limit only once a message waits.
-            return u64::from(
-                allowance == Some(0) && self.unsettled == 0 && !self.is_standby && !self.is_link(),
-            );
+            let awaits_allowance = attach.allowance == Some(0)
+                && self.unsettled == 0
+                && !self.is_standby
+                && !self.is_link();
+            return if awaits_allowance { 1 } else { 0 };
         }
-        let limits = [(!no_ack && prefetch > 0).then_some(prefetch), allowance]
-            .into_iter()
-            .flatten();
-        let left = limits
-            .map(|limit| u64::from(limit) - self.unsettled)
-            .chain(upto.map(|upto| upto - self.last_id));
-        left.min().unwrap_or(UNWRITTEN_MAX).min(UNWRITTEN_MAX)
+
+        let mut demand = UNWRITTEN_MAX;
+        if !attach.no_ack && attach.prefetch > 0 {
+            demand = demand.min(u64::from(attach.prefetch) - self.unsettled);
+        }
+        if let Some(allowance) = attach.allowance {
+            demand = demand.min(u64::from(allowance) - self.unsettled);
+        }
+        if let Some(upto) = attach.upto {
+            demand = demand.min(upto - self.last_id);
+        }
+        demand
     }
 
+    /// Whether link credit allows another delivery. True for a consumer that is not a link.
     fn has_link_credit(&self) -> bool {
         self.attach.upto.is_none_or(|upto| self.last_id < upto)
     }
@@ -138,6 +143,8 @@ impl Consumer {
         allowance.is_some_and(|allowance| self.unsettled >= u64::from(allowance))
     }
 
+    /// Whether the consumer's own prefetch limit and the limits for unwritten deliveries allow
+    /// another delivery.
     fn has_prefetch_credit(&self) -> bool {
         // A settled delivery was written to the socket, even if the session has not reported that
         // yet.
@@ -151,8 +158,23 @@ impl Consumer {
         }
     }
 
+    /// Whether the consumer runs with an allowance, and was not told since its last grant that more
+    /// messages are ready.
     fn is_unnotified(&self) -> bool {
-        self.attach.allowance.is_some() && !self.attach.more_waits_sent
+        !self.cancelled && self.attach.allowance.is_some() && !self.attach.more_waits_sent
+    }
+
+    /// Whether the answer to the consumer's latest grant has to wait. `has_deliverable` says
+    /// whether the queue has a message that it could deliver.
+    fn must_delay_echo(&self, has_deliverable: bool) -> bool {
+        // The last delivery of a suspended consumer is not known before its session has sent all
+        // receipts.
+        if self.attach.is_suspended {
+            return true;
+        }
+        // A drain ends only when the consumer gets nothing more.
+        let is_paused = self.is_standby || self.is_allowance_used_up();
+        self.attach.drain && has_deliverable && self.has_link_credit() && !is_paused
     }
 }
 
@@ -169,12 +191,14 @@ pub(crate) enum ActiveConsumers {
     },
 }
 
+/// The consumers of one priority that have credit, in the order in which they get messages.
 #[derive(Clone, Debug)]
 struct Rotation {
     priority: i64,
     slots: VecDeque<u32>,
 }
 
+/// All consumers of a queue, by slot.
 #[derive(Clone, Debug)]
 pub(crate) struct Consumers {
     all: Slab<Consumer>,
@@ -182,11 +206,12 @@ pub(crate) struct Consumers {
     /// first.
     rotations: Vec<Rotation>,
     /// The number of consumers in all rotations.
-    in_rotation: usize,
-    /// The number of consumers that count: see [`Consumer::is_counted`].
-    attached: usize,
+    rotation_len: usize,
+    /// The number of consumers for which [`Consumer::is_counted`] is true.
+    counted: usize,
     /// Whether the only consumer has exclusive access.
     exclusive: bool,
+    /// The [`Consumer::order`] of the next new consumer.
     next_order: u64,
     active_consumers: ActiveConsumers,
     /// The slot of the single active consumer, if the queue has one.
@@ -194,10 +219,10 @@ pub(crate) struct Consumers {
     /// Slots of consumers with an allowance whose sessions were not told yet that more messages are
     /// ready. Can contain slots of removed consumers.
     unnotified: Vec<u32>,
-    /// The slots of the running consumers whose latest grant waits for its answer, by their
-    /// `order`.
+    /// The slots of the running consumers whose latest grant waits for its answer (its *echo*), by
+    /// their `order`.
     echoes_due: BTreeMap<u64, u32>,
-    /// Slots of consumers that have started, or whose being the single active one has changed,
+    /// Slots of the consumers that have started, become the single active one or stopped being it,
     /// during this command.
     active_changes: Vec<u32>,
 }
@@ -207,8 +232,8 @@ impl Consumers {
         Self {
             all: Slab::new(),
             rotations: Vec::new(),
-            in_rotation: 0,
-            attached: 0,
+            rotation_len: 0,
+            counted: 0,
             exclusive: false,
             next_order: 0,
             active_consumers,
@@ -219,19 +244,20 @@ impl Consumers {
         }
     }
 
-    /// The number of consumers that count: see [`Consumer::is_counted`].
+    /// The number of consumers that clients and operators see: without cancelled ones and movers.
     pub(crate) fn len(&self) -> usize {
-        self.attached
+        self.counted
     }
 
     /// Whether a new consumer may be attached, given whether it asks for exclusive access.
     pub(crate) fn admits(&self, exclusive: bool) -> bool {
-        !self.exclusive && (self.attached == 0 || !exclusive)
+        !self.exclusive && (self.counted == 0 || !exclusive)
     }
 
-    /// Adds a consumer at the end of the rotation for its priority. Returns its slot.
+    /// Starts a consumer, and returns its slot. It joins the end of its rotation, or competes to
+    /// become the single active one.
     pub(crate) fn attach(&mut self, session: u32, attach: Attach) -> u32 {
-        let slot = self.restore(Consumer::new(session, attach));
+        let slot = self.insert(Consumer::new(session, attach));
         if self.active_consumers == ActiveConsumers::All || !self.all[slot].is_counted() {
             self.join_rotation(slot);
         } else {
@@ -242,89 +268,109 @@ impl Consumers {
         slot
     }
 
+    /// Stores a new or a restored consumer, without adding it to a rotation. Returns its slot.
+    pub(crate) fn insert(&mut self, mut consumer: Consumer) -> u32 {
+        consumer.order = self.next_order;
+        self.next_order += 1;
+        let slot = self.all.insert(consumer);
+
+        let consumer = &self.all[slot];
+        if consumer.is_counted() {
+            self.counted += 1;
+            if consumer.attach.exclusive {
+                self.exclusive = true;
+            }
+        }
+        if consumer.attach.is_echo_due && !consumer.cancelled {
+            self.echoes_due.insert(consumer.order, slot);
+        }
+        if consumer.is_unnotified() {
+            self.unnotified.push(slot);
+        }
+        slot
+    }
+
     /// Replaces the single active consumer if it has ended or a consumer with a higher priority
     /// takes precedence.
     fn choose_active(&mut self) {
         let ActiveConsumers::Single { preempts } = self.active_consumers else {
             return;
         };
-        if self.active.is_some_and(|active| self.is_gone(active)) {
+        if self.active.is_some_and(|active| !self.is_counted(active)) {
             self.active = None;
         }
-        let Some(best) = self.preferred_active() else {
+        let Some(best) = self.best_ranked() else {
             return;
         };
-        let next = match self.active {
-            None => best,
-            Some(active) => {
-                let current = &self.all[active];
-                let other = &self.all[best];
-                let is_preempted = preempts && other.rank() > current.rank();
-                // A suspended consumer may hold early deliveries for which it has sent no receipt
-                // yet.
-                if is_preempted && (current.unsettled > 0 || current.attach.is_suspended) {
-                    self.all[active].is_standby = true;
-                    self.leave_rotation_without_credit();
-                    return;
-                }
-                if is_preempted { best } else { active }
-            }
+        let Some(active) = self.active else {
+            self.activate(best);
+            return;
         };
-        if self.active != Some(next) {
-            self.active_changes
-                .extend(self.active.into_iter().chain([next]));
-        }
-        if let Some(active) = self.active.replace(next)
-            && active != next
-        {
+
+        let current = &self.all[active];
+        let is_preempted = preempts && self.all[best].rank() > current.rank();
+        // A suspended consumer may hold early deliveries for which it has sent no receipt yet.
+        let may_hold_messages = current.unsettled > 0 || current.attach.is_suspended;
+        if !is_preempted {
+            // This ends its standby if the consumer that was to replace it has gone.
+            self.activate(active);
+        } else if may_hold_messages {
+            // It gets nothing more, and is replaced once it has settled its deliveries.
             self.all[active].is_standby = true;
+            self.prune_rotations();
+        } else {
+            self.activate(best);
         }
-        self.all[next].is_standby = false;
-        self.leave_rotation_without_credit();
-        self.join_rotation(next);
     }
 
-    fn is_gone(&self, slot: u32) -> bool {
+    /// Makes the consumer in `slot` the single active one, and puts the previous one on standby.
+    fn activate(&mut self, slot: u32) {
+        if self.active != Some(slot) {
+            if let Some(previous) = self.active {
+                self.all[previous].is_standby = true;
+                self.active_changes.push(previous);
+            }
+            self.active = Some(slot);
+            self.active_changes.push(slot);
+        }
+        self.all[slot].is_standby = false;
+        self.prune_rotations();
+        self.join_rotation(slot);
+    }
+
+    /// Whether this slot holds a consumer that is neither cancelled nor a mover.
+    fn is_counted(&self, slot: u32) -> bool {
+        self.all.get(slot).is_some_and(Consumer::is_counted)
+    }
+
+    /// The consumers that are neither cancelled nor movers, with their slots.
+    fn counted_consumers(&self) -> impl Iterator<Item = (u32, &Consumer)> {
         self.all
-            .get(slot)
-            .is_none_or(|consumer| !consumer.is_counted())
+            .iter()
+            .filter(|(_, consumer)| consumer.is_counted())
     }
 
-    /// The consumer that should be the single active one: highest priority first, then the order of
+    /// The consumer that should be the single active one: highest rank first, then the order of
     /// attachment.
-    fn preferred_active(&self) -> Option<u32> {
-        if self.active_consumers == ActiveConsumers::All {
-            return None;
-        }
-        let candidates = self
-            .all
-            .iter()
-            .filter(|(_, consumer)| consumer.is_counted());
-        let rank =
-            |(_, consumer): &(u32, &Consumer)| (std::cmp::Reverse(consumer.rank()), consumer.order);
-        candidates.min_by_key(rank).map(|(slot, _)| slot)
+    fn best_ranked(&self) -> Option<u32> {
+        self.counted_consumers()
+            .min_by_key(|(_, consumer)| (Reverse(consumer.rank()), consumer.order))
+            .map(|(slot, _)| slot)
     }
 
     /// Removes consumers without credit from the rotations.
-    fn leave_rotation_without_credit(&mut self) {
-        let Self {
-            all,
-            rotations,
-            in_rotation,
-            ..
-        } = self;
-        for rotation in rotations.iter_mut() {
-            rotation.slots.retain(|&slot| {
-                let consumer = &mut all[slot];
-                let stays = consumer.has_credit();
-                if !stays {
+    fn prune_rotations(&mut self) {
+        for rotation in &mut self.rotations {
+            for &slot in &rotation.slots {
+                let consumer = &mut self.all[slot];
+                if !consumer.has_credit() {
                     consumer.in_rotation = false;
-                    *in_rotation -= 1;
+                    self.rotation_len -= 1;
                 }
-                stays
-            });
+            }
+            rotation.slots.retain(|&slot| self.all[slot].in_rotation);
         }
-        rotations.retain(|rotation| !rotation.slots.is_empty());
+        self.rotations.retain(|rotation| !rotation.slots.is_empty());
     }
 
     /// The slot of the single active consumer, if the queue has one.
@@ -338,49 +384,33 @@ impl Consumers {
         let ActiveConsumers::Single { preempts } = self.active_consumers else {
             return active.is_none();
         };
-        if active.is_some() != (self.attached > 0)
-            || active.is_some_and(|active| self.is_gone(active))
-        {
+        let Some(active) = active else {
+            return self.counted == 0;
+        };
+        if !self.is_counted(active) {
             return false;
         }
-        self.active = active;
-        let rank = active.map(|active| self.all[active].rank());
-        let attached = || {
-            self.all
-                .iter()
-                .filter(|(_, consumer)| consumer.is_counted())
-        };
-        let is_preempted = preempts && attached().any(|(_, other)| Some(other.rank()) > rank);
-        let slots: Vec<u32> = attached().map(|(slot, _)| slot).collect();
-        for slot in slots {
-            self.all[slot].is_standby = Some(slot) != active || is_preempted;
+
+        self.active = Some(active);
+        let rank = self.all[active].rank();
+        let is_preempted = preempts
+            && self
+                .counted_consumers()
+                .any(|(_, other)| other.rank() > rank);
+        for consumer in self.all.values_mut() {
+            if consumer.is_counted() {
+                consumer.is_standby = true;
+            }
         }
+        self.all[active].is_standby = is_preempted;
         true
     }
 
-    /// Restores a consumer from a snapshot, without adding it to a round-robin rotation.
-    pub(crate) fn restore(&mut self, mut consumer: Consumer) -> u32 {
-        consumer.order = self.next_order;
-        self.next_order += 1;
-        if consumer.is_counted() {
-            self.attached += 1;
-            self.exclusive |= consumer.attach.exclusive;
-        }
-        let is_unnotified = !consumer.cancelled && consumer.is_unnotified();
-        let echo_due =
-            (consumer.attach.is_echo_due && !consumer.cancelled).then_some(consumer.order);
-        let slot = self.all.insert(consumer);
-        self.echoes_due.extend(echo_due.map(|order| (order, slot)));
-        if is_unnotified {
-            self.unnotified.push(slot);
-        }
-        slot
-    }
-
-    fn credit_changed(&mut self, slot: u32) {
+    /// Lets a consumer join or leave its rotation after its credit has changed.
+    fn update_rotation(&mut self, slot: u32) {
         let consumer = &self.all[slot];
         if consumer.in_rotation && !consumer.has_credit() {
-            self.leave_rotation_without_credit();
+            self.prune_rotations();
         }
         self.join_rotation(slot);
     }
@@ -388,30 +418,35 @@ impl Consumers {
     /// Replaces a consumer's credit. An earlier grant is no longer answered.
     pub(crate) fn grant(&mut self, slot: u32, grant: &Grant) {
         let consumer = &mut self.all[slot];
-        let is_link = consumer.is_link();
-        let attach = &mut consumer.attach;
         if consumer.cancelled {
             return;
         }
-        // A grant that only changes the allowance must not bring back what a finished drain has
-        // dropped.
+        let is_link = consumer.is_link();
+        let attach = &mut consumer.attach;
+
+        // A grant that repeats its echo number only changes the allowance. It must not bring back
+        // the link credit that a finished drain has dropped.
         if grant.echo == 0 || grant.echo != attach.echo {
             attach.upto = is_link.then_some(grant.upto);
             attach.echo = grant.echo;
             attach.drain = is_link && grant.drain;
             attach.is_echo_due = grant.echo > 0;
-            match attach.is_echo_due {
-                true => self.echoes_due.insert(consumer.order, slot),
-                false => self.echoes_due.remove(&consumer.order),
-            };
+            if attach.is_echo_due {
+                self.echoes_due.insert(consumer.order, slot);
+            } else {
+                self.echoes_due.remove(&consumer.order);
+            }
         }
-        let has_new_allowance =
-            std::mem::replace(&mut attach.allowance, grant.allowance) != grant.allowance;
+
+        let has_new_allowance = attach.allowance != grant.allowance;
+        attach.allowance = grant.allowance;
         attach.more_waits_sent = false;
         if grant.allowance.is_some() && !self.unnotified.contains(&slot) {
             self.unnotified.push(slot);
         }
-        self.credit_changed(slot);
+
+        self.update_rotation(slot);
+        // A link's allowance says whether it is paused, and so changes its rank.
         if is_link && has_new_allowance {
             self.choose_active();
         }
@@ -424,53 +459,52 @@ impl Consumers {
         !self.echoes_due.is_empty() || !self.active_changes.is_empty()
     }
 
-    /// Returns the consumers whose grants are to be answered now. Those that drain lose their
-    /// unused credit.
-    pub(crate) fn finish_grants(&mut self, any_ready: bool) -> Vec<u32> {
-        let mut finished = Vec::new();
-        self.echoes_due.retain(|_, slot| {
-            let consumer = &mut self.all[*slot];
-            let is_paused = consumer.is_standby || consumer.is_allowance_used_up();
-            let gets_more = any_ready && consumer.has_link_credit() && !is_paused;
-            // The last delivery of a suspended consumer is not known before its session has sent
-            // all receipts.
-            if consumer.attach.is_suspended || (consumer.attach.drain && gets_more) {
-                return true;
-            }
+    /// Returns the slots of the consumers whose grants are to be answered now. Those that drain
+    /// lose their unused credit. `has_deliverable` says whether the queue has a message that it
+    /// could deliver.
+    pub(crate) fn finish_grants(&mut self, has_deliverable: bool) -> Vec<u32> {
+        let finished: Vec<u32> = self
+            .echoes_due
+            .extract_if(.., |_, slot| {
+                !self.all[*slot].must_delay_echo(has_deliverable)
+            })
+            .map(|(_, slot)| slot)
+            .collect();
+        for &slot in &finished {
+            let consumer = &mut self.all[slot];
+            consumer.attach.is_echo_due = false;
             if consumer.attach.drain {
                 consumer.attach.upto = Some(consumer.last_id);
             }
-            consumer.attach.is_echo_due = false;
-            finished.push(*slot);
-            false
-        });
-        for slot in &finished {
-            self.credit_changed(*slot);
+        }
+        for &slot in &finished {
+            self.update_rotation(slot);
         }
         finished
     }
 
-    /// Returns the consumers that may have to be told whether they are active. Some may be removed
-    /// already.
+    /// Returns the slots of the consumers that may have to be told whether they are active. Some
+    /// may be removed already.
     pub(crate) fn take_active_changes(&mut self) -> Vec<u32> {
         self.active_changes.dedup();
         std::mem::take(&mut self.active_changes)
     }
 
-    /// Whether the consumer is told if it is the single active one. As in RabbitMQ, only quorum
-    /// queues do that.
+    /// Whether the consumer is to be told when it becomes the single active one, or stops being it.
+    /// As in RabbitMQ, only quorum queues do that, and only for AMQP 1.0 links.
     pub(crate) fn reports_active(&self, slot: u32) -> bool {
         self.active_consumers == ActiveConsumers::Single { preempts: true }
-            && !self.is_gone(slot)
-            && self.all[slot].attach.upto.is_some()
+            && self.is_counted(slot)
+            && self.all[slot].is_link()
     }
 
     /// Stops deliveries to all consumers, until each is resumed.
     pub(crate) fn suspend_all(&mut self) {
-        for slot in self.all.iter().map(|(slot, _)| slot).collect::<Vec<_>>() {
-            self.all[slot].attach.is_suspended = true;
+        for consumer in self.all.values_mut() {
+            consumer.attach.is_suspended = true;
         }
-        self.leave_rotation_without_credit();
+        self.prune_rotations();
+        assert_eq!(self.rotation_len, 0, "a suspended consumer has no credit");
     }
 
     /// Lets a suspended consumer get messages again.
@@ -488,29 +522,27 @@ impl Consumers {
         !self.unnotified.is_empty()
     }
 
-    /// Calls `each` for every consumer that could get a ready message if its allowance were larger.
-    /// A consumer is reported only once until its allowance is set again. Call this only while
-    /// messages are ready.
-    pub(crate) fn notify_more_waits(&mut self, mut each: impl FnMut(&Consumer)) {
+    /// Calls `notify` for every consumer that could get a ready message if its allowance were
+    /// larger, in the order of attachment. A consumer is reported only once until its allowance is
+    /// set again. Call this only while messages are ready.
+    pub(crate) fn notify_more_waits(&mut self, mut notify: impl FnMut(&Consumer)) {
         let all = &mut self.all;
         self.unnotified
             .sort_unstable_by_key(|slot| all.get(*slot).map(|consumer| consumer.order));
-        self.unnotified.retain(|slot| {
-            let Some(consumer) = all
-                .get_mut(*slot)
-                .filter(|consumer| !consumer.cancelled && consumer.is_unnotified())
-            else {
-                return false;
+        for &slot in &self.unnotified {
+            let Some(consumer) = all.get_mut(slot) else {
+                continue;
             };
-            let is_short = !consumer.is_standby
+            let lacks_only_allowance = !consumer.is_standby
                 && consumer.is_allowance_used_up()
                 && consumer.has_prefetch_credit();
-            if is_short {
+            if consumer.is_unnotified() && lacks_only_allowance {
                 consumer.attach.more_waits_sent = true;
-                each(consumer);
+                notify(consumer);
             }
-            !is_short
-        });
+        }
+        self.unnotified
+            .retain(|slot| all.get(*slot).is_some_and(Consumer::is_unnotified));
     }
 
     /// Whether a consumer is in this slot, cancelled or not.
@@ -520,36 +552,35 @@ impl Consumers {
 
     /// Cancels consumers. Those with unsettled deliveries remain until these are settled.
     pub(crate) fn cancel(&mut self, slots: &[u32]) {
-        let in_rotation = self.in_rotation;
+        let rotation_len_before = self.rotation_len;
         for &slot in slots {
             let consumer = &mut self.all[slot];
             if consumer.is_counted() {
-                self.attached -= 1;
+                self.counted -= 1;
                 self.exclusive = false;
             }
+            if consumer.in_rotation {
+                consumer.in_rotation = false;
+                self.rotation_len -= 1;
+            }
             consumer.cancelled = true;
-            self.echoes_due.remove(&consumer.order);
             consumer.attach.arguments = Bytes::new();
-            self.in_rotation -= usize::from(std::mem::take(&mut consumer.in_rotation));
+            self.echoes_due.remove(&consumer.order);
         }
-        if self.in_rotation < in_rotation {
+
+        if self.rotation_len < rotation_len_before {
             for rotation in &mut self.rotations {
                 rotation.slots.retain(|slot| self.all[*slot].in_rotation);
             }
         }
         self.rotations.retain(|rotation| !rotation.slots.is_empty());
         self.choose_active();
-        for &slot in slots {
-            self.remove_if_finished(slot);
-        }
-    }
 
-    fn remove_if_finished(&mut self, slot: u32) -> bool {
-        let gone = self.all[slot].cancelled && self.all[slot].unsettled == 0;
-        if gone {
-            self.all.remove(slot);
+        for &slot in slots {
+            if self.all[slot].unsettled == 0 {
+                self.all.remove(slot);
+            }
         }
-        gone
     }
 
     /// Adds a consumer to the end of its rotation if it has credit and is not in the rotation yet.
@@ -559,101 +590,101 @@ impl Consumers {
             return;
         }
         consumer.in_rotation = true;
-        self.in_rotation += 1;
+        self.rotation_len += 1;
+
+        // The rotations are sorted by descending priority.
         let priority = consumer.attach.priority;
-        match self
+        let position = self
             .rotations
-            .binary_search_by(|rotation| priority.cmp(&rotation.priority))
-        {
+            .binary_search_by(|rotation| priority.cmp(&rotation.priority));
+        match position {
             Ok(at) => self.rotations[at].slots.push_back(slot),
-            Err(at) => self.rotations.insert(
-                at,
-                Rotation {
-                    priority,
-                    slots: VecDeque::from([slot]),
-                },
-            ),
+            Err(at) => {
+                let slots = VecDeque::from([slot]);
+                self.rotations.insert(at, Rotation { priority, slots });
+            }
         }
     }
 
     /// Adds a consumer to its rotation, in the order of a snapshot. Returns false if the consumer
-    /// has no credit, or is in the rotation already.
+    /// does not exist, has no credit, or is in the rotation already.
     pub(crate) fn restore_to_rotation(&mut self, slot: u32) -> bool {
-        if self
-            .all
-            .get(slot)
-            .is_none_or(|consumer| consumer.in_rotation || !consumer.has_credit())
-        {
+        let Some(consumer) = self.all.get(slot) else {
+            return false;
+        };
+        if consumer.in_rotation || !consumer.has_credit() {
             return false;
         }
         self.join_rotation(slot);
         true
     }
 
-    /// The free credit of the consumers. Those with a negative priority, such as federation links,
-    /// do not count.
+    /// How many more messages all consumers together could take. Those with a negative priority,
+    /// such as federation links, do not count.
     pub(crate) fn demand(&self) -> u64 {
-        let all = self.all.iter().map(|(_, consumer)| consumer);
-        all.filter(|consumer| consumer.is_counted() && consumer.attach.priority >= 0)
-            .map(Consumer::demand)
+        self.counted_consumers()
+            .filter(|(_, consumer)| consumer.attach.priority >= 0)
+            .map(|(_, consumer)| consumer.demand())
             .sum()
     }
 
     /// The epochs of a bridge's consumers, by the slots of their sessions.
     pub(crate) fn bridge_epochs(&self, bridge: u64) -> BTreeMap<u32, u64> {
-        let holders = self
-            .all
-            .iter()
-            .filter_map(|(_, consumer)| Some((consumer.session, consumer.attach.holder?)));
-        holders
-            .filter(|(_, holder)| holder.bridge == bridge)
-            .map(|(session, holder)| (session, holder.epoch))
-            .collect()
+        let mut epochs = BTreeMap::new();
+        for (_, consumer) in self.all.iter() {
+            if let Some(holder) = consumer.attach.holder
+                && holder.bridge == bridge
+            {
+                epochs.insert(consumer.session, holder.epoch);
+            }
+        }
+        epochs
     }
 
-    /// Whether any counted consumer is not a bridge's.
+    /// Whether any running consumer belongs to a client, and not to a bridge or a mover.
     pub(crate) fn has_client(&self) -> bool {
-        self.all
-            .iter()
-            .any(|(_, consumer)| consumer.is_counted() && consumer.attach.holder.is_none())
+        self.counted_consumers()
+            .any(|(_, consumer)| consumer.attach.holder.is_none())
     }
 
     /// Whether any consumer has credit.
     pub(crate) fn any_credit(&self) -> bool {
-        self.in_rotation > 0
+        self.rotation_len > 0
     }
 
-    /// Picks the next consumer, round-robin among those of the highest priority with credit, and
-    /// records a delivery of `len` bytes to it. Returns its index in `all` and the consumer, or
+    /// The position of the rotation that gets the next message: the one with the highest priority.
     /// `None` if no consumer has credit.
     #[inline]
-    pub(crate) fn deliver(&mut self, len: u32) -> Option<(u32, &Consumer)> {
-        self.deliver_in(
-            self.rotations
-                .iter()
-                .position(|rotation| !rotation.slots.is_empty())?,
-            len,
-        )
+    pub(crate) fn next_rotation(&self) -> Option<usize> {
+        self.rotations
+            .iter()
+            .position(|rotation| !rotation.slots.is_empty())
     }
 
-    /// Makes a mover with credit the first of its rotation, and returns that rotation.
+    /// Makes a mover with credit the first of its rotation, and returns that rotation's position.
+    /// `None` if no mover has credit.
     pub(crate) fn bring_mover_forward(&mut self) -> Option<usize> {
-        // A mover is one of the consumers that are not counted.
-        let rotations = (self.all.len() > self.len()).then_some(&mut self.rotations)?;
-        rotations.iter_mut().position(|rotation| {
-            let at = rotation
-                .slots
-                .iter()
-                .position(|slot| self.all[*slot].attach.is_mover);
-            at.map(|at| rotation.slots.rotate_left(at)).is_some()
-        })
+        // Movers are not counted, so there is none if all consumers are.
+        if self.all.len() <= self.counted {
+            return None;
+        }
+        for (position, rotation) in self.rotations.iter_mut().enumerate() {
+            let mut slots = rotation.slots.iter();
+            if let Some(at) = slots.position(|slot| self.all[*slot].attach.is_mover) {
+                rotation.slots.rotate_left(at);
+                return Some(position);
+            }
+        }
+        None
     }
 
-    /// Like [`Consumers::deliver`], to the first consumer of this rotation.
+    /// Records a delivery of `len` bytes to the first consumer of the rotation at this position,
+    /// which then moves to the end of the rotation or leaves it. Returns that consumer with its
+    /// slot.
     #[inline]
-    pub(crate) fn deliver_in(&mut self, rotation: usize, len: u32) -> Option<(u32, &Consumer)> {
+    pub(crate) fn record_delivery(&mut self, rotation: usize, len: u32) -> (u32, &Consumer) {
         let slots = &mut self.rotations[rotation].slots;
-        let slot = *slots.front()?;
+        let slot = *slots.front().expect("a consumer has credit");
         let consumer = &mut self.all[slot];
         assert!(
             consumer.in_rotation && !consumer.cancelled,
@@ -662,27 +693,34 @@ impl Consumers {
         consumer.last_id += 1;
         consumer.unsettled += 1;
         consumer.attach.largest = consumer.attach.largest.max(len);
+
         if !consumer.has_credit() {
             slots.pop_front();
             consumer.in_rotation = false;
-            self.in_rotation -= 1;
+            self.rotation_len -= 1;
         } else if slots.len() > 1 {
             slots.rotate_left(1);
         }
-        Some((slot, consumer))
+        (slot, consumer)
     }
 
     /// Counts one delivery of a consumer as settled. If this removes a cancelled consumer, returns
     /// the number that its session had given it.
     #[inline]
-    pub(crate) fn settled(&mut self, slot: u32) -> Option<u32> {
+    pub(crate) fn record_settlement(&mut self, slot: u32) -> Option<u32> {
         let consumer = &mut self.all[slot];
+        assert!(
+            consumer.unsettled > 0,
+            "a consumer counts each of its unacked messages"
+        );
         consumer.unsettled -= 1;
+
         if consumer.cancelled {
-            let number = consumer.attach.consumer;
-            return self.remove_if_finished(slot).then_some(number);
-        }
-        if consumer.is_standby {
+            if consumer.unsettled == 0 {
+                return Some(self.all.remove(slot).attach.consumer);
+            }
+        } else if consumer.is_standby {
+            // It may be the active consumer, whose replacement has waited for this.
             if consumer.unsettled == 0 {
                 self.choose_active();
             }
@@ -708,10 +746,13 @@ impl Consumers {
         };
     }
 
+    /// The consumer in this slot. Panics if there is none.
     pub(crate) fn get(&self, slot: u32) -> &Consumer {
         &self.all[slot]
     }
 
+    /// The consumer in this slot. Panics if there is none. Changing its credit through this
+    /// reference does not update the rotations.
     pub(crate) fn get_mut(&mut self, slot: u32) -> &mut Consumer {
         &mut self.all[slot]
     }
@@ -732,7 +773,8 @@ impl Consumers {
             .flat_map(|rotation| rotation.slots.iter().copied())
     }
 
+    /// The number of consumers in all rotations, which are those with credit.
     pub(crate) fn rotation_len(&self) -> usize {
-        self.in_rotation
+        self.rotation_len
     }
 }

@@ -14,22 +14,29 @@ use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use super::{Base, Effect};
 
 impl Base {
-    /// Reports changes of the single active consumer, and sends the answers that are due. `backlog`
-    /// messages are ready, and `has_next` is false if their message groups hold them all up.
+    /// Reports changes of the single active consumer, and answers the grants that are finished.
+    /// `backlog` is the number of ready messages, and `has_deliverable` says whether one of them
+    /// may be delivered now.
     #[inline]
-    pub(crate) fn report_credits(&mut self, backlog: u64, has_next: bool, out: &mut Vec<Effect>) {
+    pub(crate) fn report_credits(
+        &mut self,
+        backlog: u64,
+        has_deliverable: bool,
+        out: &mut Vec<Effect>,
+    ) {
         if !self.consumers.has_credit_reports() {
             return;
         }
         for slot in self.consumers.take_active_changes() {
             self.report_active(slot, out);
         }
-        for slot in self.consumers.finish_grants(has_next) {
+        for slot in self.consumers.finish_grants(has_deliverable) {
             self.report_granted(slot, backlog, out);
         }
     }
 
-    /// Tells a consumer whether it is the single active one, if it is a consumer that is told.
+    /// Tells the consumer in `slot` whether it is the single active one. Does nothing unless it is
+    /// an AMQP 1.0 link to a quorum queue with a single active consumer.
     pub(crate) fn report_active(&self, slot: u32, out: &mut Vec<Effect>) {
         if self.consumers.reports_active(slot) {
             let consumer = self.consumers.get(slot);
@@ -37,7 +44,7 @@ impl Base {
                 consumer: consumer.attach.consumer,
                 is_active: self.consumers.active() == Some(slot),
             };
-            self.reply(consumer.session, 0, ReplyKind::Active(active), out);
+            self.notify(consumer.session, ReplyKind::Active(active), out);
         }
     }
 
@@ -51,7 +58,7 @@ impl Base {
                 last: consumer.last_id,
                 ready: backlog,
             };
-            self.reply(consumer.session, 0, ReplyKind::Granted(granted), out);
+            self.notify(consumer.session, ReplyKind::Granted(granted), out);
         }
     }
 }

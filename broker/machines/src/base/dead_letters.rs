@@ -1,14 +1,14 @@
 //! The queue's dead letters that were not delivered to all their target queues yet. Their log
 //! entries are kept until then, also if the queue is deleted.
 //!
-//! The leader sends them: see `queue/dead_letters.rs`.
+//! The leader sends them: see `node/replicas/src/queue/dead_letters.rs`.
 
 use std::collections::BTreeMap;
 
 use warren_model::name::{ExchangeName, QueueName, RoutingKey};
 use warren_proto::record::{Exit, NumberRange};
 
-use super::snapshot::NUMBER_MAX;
+use super::snapshot::{Error, NUMBER_MAX, ensure};
 use super::{Base, Config, Leaving, LogRef, Modified};
 
 /// Why a message became a dead letter.
@@ -17,13 +17,13 @@ use super::{Base, Config, Leaving, LogRef, Modified};
 )]
 #[repr(u8)]
 pub enum Reason {
-    /// A consumer rejected it without requeue.
+    /// A consumer rejected the message without requeue.
     Rejected = 1,
-    /// Its TTL, or the queue's message TTL, has passed.
+    /// The message's own TTL, or the queue's message TTL, has passed.
     Expired = 2,
     /// The queue exceeded a length limit.
     MaxLen = 3,
-    /// It exceeded the delivery limit.
+    /// The message exceeded the queue's delivery limit.
     DeliveryLimit = 4,
 }
 
@@ -38,6 +38,7 @@ impl Reason {
         }
     }
 
+    /// The reason whose discriminant is `octet`, as a backup stores it.
     pub(crate) fn decode(octet: u8) -> Option<Self> {
         [
             Self::Rejected,
@@ -55,32 +56,32 @@ impl Reason {
 pub struct DeadLetter {
     /// Where the message is in the log.
     pub log_ref: LogRef,
-    /// Why it became a dead letter.
+    /// Why the message became a dead letter.
     pub reason: Reason,
-    /// When it became a dead letter, in milliseconds since 1970.
+    /// When the message became a dead letter, in milliseconds since 1970.
     pub time_ms: u64,
-    /// How many of its deliveries from this queue have failed.
+    /// How many deliveries of the message from this queue have failed.
     pub failed: u32,
-    /// What this queue's consumers have added to it.
+    /// The annotations that this queue's consumers have added to the message.
     pub modified: Option<Modified>,
 }
 
 /// Where a dead letter goes: the queue's settings at the time of its death.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Route {
-    /// `None`: the exchange that the message was published to.
+    /// The dead-letter exchange; `None` means the exchange that the message was published to.
     pub exchange: Option<ExchangeName>,
-    /// `None`: the message's own routing keys.
+    /// The dead-letter routing key; `None` means the message's own routing keys.
     pub routing_key: Option<RoutingKey>,
-    /// Whether it is sent again if a target refuses it.
+    /// Whether the dead letter is sent again if a target refuses it.
     pub is_at_least_once: bool,
-    /// For a message that has died in a part of a protocol's store: the queue that this part stands
-    /// for.
+    /// For a message that has died in a protocol's store, which stands for many queues: the name of
+    /// the queue in which it has died.
     pub queue: Option<QueueName>,
 }
 
 impl Config {
-    /// Where a message goes that dies now.
+    /// The route that these settings give to a new dead letter.
     pub fn route(&self) -> Route {
         Route {
             exchange: self.settings.dead_letter_exchange.clone(),
@@ -92,9 +93,9 @@ impl Config {
 }
 
 impl Base {
-    /// The dead letters from a number on, ascending.
+    /// The dead letters with their numbers, ascending from the number `first` on.
     pub fn dead_letters(&self, first: u64) -> impl DoubleEndedIterator<Item = (u64, &DeadLetter)> {
-        self.dead_letters.from(first)
+        self.dead_letters.iter_from(first)
     }
 
     /// The dead letter with this number, and where it goes.
@@ -102,11 +103,13 @@ impl Base {
         self.dead_letters.get(number)
     }
 
+    /// The number of dead letters that not all of their targets have yet.
     #[inline]
     pub fn dead_letters_len(&self) -> u64 {
         self.dead_letters.len() as u64
     }
 
+    /// Whether any dead letter has yet to reach one of its targets.
     #[inline]
     pub fn has_dead_letters(&self) -> bool {
         self.dead_letters.len() > 0
@@ -118,23 +121,23 @@ impl Base {
         self.dead_letters_len() > self.config.bounds.dead_letters_throttled.into()
     }
 
-    /// Makes a dead letter of a message that is counted in its entry. Returns its number.
+    /// Turns a message into a dead letter, and returns the dead letter's number. The message must
+    /// already be counted in [`Base::live_entries`].
     pub fn add_dead_letter(&mut self, log_ref: LogRef, reason: Reason, route: Route) -> u64 {
-        let number = self.dead_letters.next();
-        let time_ms = self.now_ms;
-        self.dead_letters.push(
-            DeadLetter {
-                log_ref,
-                reason,
-                time_ms,
-                failed: 0,
-                modified: None,
-            },
-            route,
-        );
+        let number = self.dead_letters.next_number();
+        let letter = DeadLetter {
+            log_ref,
+            reason,
+            time_ms: self.now_ms,
+            failed: 0,
+            modified: None,
+        };
+        self.dead_letters.push(letter, route);
         number
     }
 
+    /// Removes the dead letters with these numbers, and counts them as gone for the reason `exit`.
+    /// Ignores unknown numbers.
     pub(crate) fn remove_dead_letters(&mut self, exit: Exit, ranges: &[NumberRange]) {
         for range in ranges {
             let last = range.first.saturating_add(u64::from(range.len) - 1);
@@ -146,6 +149,7 @@ impl Base {
 }
 
 impl DeadLetter {
+    /// The memory that the consumers' annotations take, in bytes.
     fn modified_bytes(&self) -> usize {
         self.modified.as_ref().map_or(0, Modified::memory)
     }
@@ -157,10 +161,13 @@ pub(crate) struct DeadLetters {
     by_number: BTreeMap<u64, DeadLetter>,
     /// The number of the next dead letter; the first has number 1.
     next: u64,
-    /// Each route, by the number from which on the dead letters have it.
+    /// The routes, each under the number of the first dead letter that has it. A route holds for
+    /// all dead letters up to the next route.
     routes: BTreeMap<u64, Route>,
+    /// Total size of the publish payloads, in bytes.
     #[serde(skip)]
     bytes: u64,
+    /// The memory that the consumers' annotations take, in bytes.
     #[serde(skip)]
     modified_bytes: usize,
 }
@@ -176,63 +183,68 @@ impl DeadLetters {
         }
     }
 
+    /// Adds a dead letter under the next number.
     pub(crate) fn push(&mut self, dead_letter: DeadLetter, route: Route) {
-        if self
-            .routes
-            .last_key_value()
-            .is_none_or(|(_, last)| *last != route)
-        {
+        let last_route = self.routes.values().next_back();
+        if last_route != Some(&route) {
             self.routes.insert(self.next, route);
         }
         self.bytes += u64::from(dead_letter.log_ref.len);
         self.modified_bytes += dead_letter.modified_bytes();
-        self.by_number.insert(self.next, dead_letter);
+        let replaced = self.by_number.insert(self.next, dead_letter);
+        assert!(replaced.is_none(), "a dead letter's number is never reused");
         self.next += 1;
     }
 
+    /// The dead letter with this number, and its route.
     pub(crate) fn get(&self, number: u64) -> Option<(&DeadLetter, &Route)> {
-        Some((
-            self.by_number.get(&number)?,
-            self.routes.range(..=number).next_back()?.1,
-        ))
+        let letter = self.by_number.get(&number)?;
+        let (_, route) = self.routes.range(..=number).next_back()?;
+        Some((letter, route))
     }
 
-    /// Removes the dead letters in `first..=last`, and the routes that only they had.
+    /// Removes and returns the dead letters in `first..=last`.
     fn take(&mut self, first: u64, last: u64) -> Vec<DeadLetter> {
-        let taken: Vec<_> = self
+        let letters: Vec<_> = self
             .by_number
             .extract_if(first..=last, |_, _| true)
             .map(|(_, letter)| letter)
             .collect();
-        for letter in &taken {
+        for letter in &letters {
             self.bytes -= u64::from(letter.log_ref.len);
             self.modified_bytes -= letter.modified_bytes();
         }
-        let before = self
-            .by_number
-            .range(..first)
-            .next_back()
-            .map_or(0, |(number, _)| *number);
-        let after = self.from(first).next().map(|(number, _)| number);
-        let nearest = self
-            .routes
-            .extract_if(before + 1..=after.unwrap_or(u64::MAX), |_, _| true)
-            .last();
-        self.routes.extend(nearest.filter(|_| after.is_some()));
-        taken
+        self.remove_unused_routes(first);
+        letters
     }
 
-    /// Gives no dead letter a number below `next`.
+    /// Removes the routes that no dead letter has any more, in the gap around a `removed` number.
+    fn remove_unused_routes(&mut self, removed: u64) {
+        let before = self.by_number.range(..removed).next_back();
+        let gap_start = before.map_or(0, |(number, _)| *number) + 1;
+        let after = self.iter_from(removed).next().map(|(number, _)| number);
+        let gap = gap_start..=after.unwrap_or(u64::MAX);
+        let last_route = self.routes.extract_if(gap, |_, _| true).last();
+
+        // The last route in the gap is that of the dead letter after the gap.
+        if after.is_some()
+            && let Some((number, route)) = last_route
+        {
+            self.routes.insert(number, route);
+        }
+    }
+
+    /// Makes sure that no new dead letter gets a number below `next`.
     pub(crate) fn skip_to(&mut self, next: u64) {
         self.next = self.next.max(next);
     }
 
-    /// The size of their publish payloads.
+    /// Total size of the dead letters' publish payloads, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The memory that consumers' annotations take.
+    /// The memory that consumers' annotations take, in bytes.
     pub(crate) fn modified_bytes(&self) -> usize {
         self.modified_bytes
     }
@@ -241,12 +253,16 @@ impl DeadLetters {
         self.by_number.len()
     }
 
-    pub(crate) fn next(&self) -> u64 {
+    /// The number that the next dead letter gets.
+    pub(crate) fn next_number(&self) -> u64 {
         self.next
     }
 
-    /// The dead letters from a number on, ascending.
-    pub(crate) fn from(&self, first: u64) -> impl DoubleEndedIterator<Item = (u64, &DeadLetter)> {
+    /// The dead letters with their numbers, ascending from the number `first` on.
+    pub(crate) fn iter_from(
+        &self,
+        first: u64,
+    ) -> impl DoubleEndedIterator<Item = (u64, &DeadLetter)> {
         self.by_number
             .range(first..)
             .map(|(id, dead_letter)| (*id, dead_letter))
@@ -257,28 +273,25 @@ impl DeadLetters {
         self.by_number.values().map(|letter| letter.log_ref.index)
     }
 
-    /// Counts the sizes of dead letters from a snapshot. Returns false if one has an impossible
-    /// number, or no route.
-    pub(crate) fn finish_restore(&mut self) -> bool {
-        self.bytes = self
-            .by_number
-            .values()
-            .map(|letter| u64::from(letter.log_ref.len))
-            .sum();
-        self.modified_bytes = self
-            .by_number
-            .values()
-            .map(DeadLetter::modified_bytes)
-            .sum();
-        (1..=NUMBER_MAX).contains(&self.next)
-            && self
-                .by_number
-                .keys()
-                .chain(self.routes.keys())
-                .all(|number| (1..self.next).contains(number))
-            && self
-                .from(0)
-                .next()
-                .is_none_or(|(first, _)| self.get(first).is_some())
+    /// Recounts the sizes of dead letters that were read from a snapshot, and checks them.
+    ///
+    /// # Errors
+    ///
+    /// If a dead letter has an impossible number, or no route.
+    pub(crate) fn finish_restore(&mut self) -> Result<(), Error> {
+        const PART: &str = "dead letters";
+        let letters = self.by_number.values();
+        self.modified_bytes = letters.clone().map(DeadLetter::modified_bytes).sum();
+        self.bytes = letters.map(|letter| u64::from(letter.log_ref.len)).sum();
+
+        ensure((1..=NUMBER_MAX).contains(&self.next), PART)?;
+        for number in self.by_number.keys().chain(self.routes.keys()) {
+            ensure((1..self.next).contains(number), PART)?;
+        }
+        // If the first dead letter has a route, all have one.
+        if let Some(&first) = self.by_number.keys().next() {
+            ensure(self.get(first).is_some(), PART)?;
+        }
+        Ok(())
     }
 }

@@ -15,34 +15,40 @@ use super::{Base, Config, DeadLetter, LogRef, Modified, Reason, Totals};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gone([u64; Exit::ALL.len()]);
 
-/// Where all messages are that a queue has ever taken in.
+/// Accounts for every message that a queue has ever taken in: it is still there, or has left.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Balance {
-    /// The sum of all other fields.
+    /// All messages that the queue has taken in. Must equal the sum of the other fields.
     pub taken_in: u64,
-    /// Ready, or waiting for a delayed retry.
+    /// Messages that are ready, or wait for a delayed retry.
     pub waiting: u64,
-    /// Delivered, and not settled.
+    /// Messages that are delivered and not settled.
     pub unsettled: u64,
     /// Dead letters that not all of their targets have yet.
     pub on_its_way: u64,
+    /// Messages that have left the queue, by reason.
     pub gone: Gone,
 }
 
-/// The messages that leave.
+/// The messages that [`Exits::remove`] removes from a queue.
 #[derive(Clone, Copy)]
 pub enum Leaving<'a> {
     /// The message at this place in the log.
     One(LogRef),
-    /// All messages, of which there are `count`, other than one in each of these log entries.
-    AllBut { count: u64, kept: &'a [u64] },
+    /// All messages but a few.
+    AllBut {
+        /// The number of messages that leave.
+        count: u64,
+        /// The log index of each message that stays.
+        kept: &'a [u64],
+    },
     /// This many messages that the live entries do not count: a stream's, and those that were never
     /// stored.
     Untracked(u64),
 }
 
-/// The parts of the machine that a leaving message changes. The caller has taken it from wherever
-/// it was.
+/// Borrows the parts of the base that change when a message leaves the queue. The caller must have
+/// taken the message out of the machine's own collections.
 pub struct Exits<'a> {
     pub(crate) config: &'a Config,
     pub(crate) dead_letters: &'a mut DeadLetters,
@@ -52,10 +58,11 @@ pub struct Exits<'a> {
 }
 
 impl Exits<'_> {
-    /// Lets messages go for good.
+    /// Removes messages for good: releases their log entries, and counts them under the reason
+    /// `exit`.
     #[inline]
     pub fn remove(&mut self, leaving: Leaving<'_>, exit: Exit) {
-        self.totals.gone.0[exit as usize] += match leaving {
+        let count = match leaving {
             Leaving::One(log_ref) => {
                 self.live_entries.remove(log_ref.index);
                 1
@@ -66,10 +73,12 @@ impl Exits<'_> {
             }
             Leaving::Untracked(count) => count,
         };
+        self.totals.gone.0[exit as usize] += count;
     }
 
     /// Turns the message into a dead letter if the queue has a dead-letter exchange, else removes
-    /// it.
+    /// it. `failed` is the number of its failed deliveries, and `modified` has the annotations that
+    /// consumers have added.
     pub fn dead_letter(
         &mut self,
         log_ref: LogRef,
@@ -85,18 +94,18 @@ impl Exits<'_> {
         };
         *deaths += 1;
         if self.config.settings.dead_letter_exchange.is_none() {
-            return self.remove(Leaving::One(log_ref), exit);
+            self.remove(Leaving::One(log_ref), exit);
+            return;
         }
-        self.dead_letters.push(
-            DeadLetter {
-                log_ref,
-                reason,
-                time_ms: self.now_ms,
-                failed,
-                modified,
-            },
-            self.config.route(),
-        );
+
+        let letter = DeadLetter {
+            log_ref,
+            reason,
+            time_ms: self.now_ms,
+            failed,
+            modified,
+        };
+        self.dead_letters.push(letter, self.config.route());
     }
 }
 
@@ -127,6 +136,7 @@ impl Balance {
 }
 
 impl Base {
+    /// Gives access to the only way in which messages may leave the queue.
     #[inline]
     pub fn exits(&mut self) -> Exits<'_> {
         let Self {

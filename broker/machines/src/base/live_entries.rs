@@ -6,21 +6,25 @@
 
 use super::block_map::BlockMap;
 
+/// The number of a machine's messages in each log entry.
 #[derive(Clone, Debug, Default)]
 pub struct LiveEntries {
     /// The number of messages by entry index. An entry without messages has no record. The entry
     /// that is being applied is added when it is closed.
     counts: BlockMap<u32>,
+    /// The entry that is being applied, with its messages so far.
     open: EntryCount,
     /// Whether the entry that is being applied has added any message, even if that message was
     /// removed again.
     had_messages: bool,
     /// Removed messages that were not yet subtracted from `counts`.
     removed: EntryCount,
+    /// The indexes of the entries that have lost their last message, until they are taken.
     freed: Vec<u64>,
 }
 
-/// The default stands for no entry, since log indexes start at 1.
+/// A number of messages in one log entry. The default stands for no entry, since log indexes start
+/// at 1.
 #[derive(Clone, Copy, Debug, Default)]
 struct EntryCount {
     index: u64,
@@ -28,8 +32,8 @@ struct EntryCount {
 }
 
 impl LiveEntries {
-    /// Counts messages, given log indexes and a number of messages for each. `None` if an index
-    /// is 0.
+    /// Builds the counts from log indexes, each with a number of messages in that entry. An index
+    /// may repeat. Returns `None` if an index is 0.
     pub(crate) fn count(parts: impl Iterator<Item = (u64, u32)>) -> Option<Self> {
         let mut entries = Self::default();
         for (index, messages) in parts {
@@ -56,6 +60,11 @@ impl LiveEntries {
         self.had_messages = false;
     }
 
+    /// Counts one more message in the entry that is being applied.
+    ///
+    /// # Panics
+    ///
+    /// If no entry is being applied.
     pub fn add(&mut self) {
         assert_ne!(
             self.open.index, 0,
@@ -65,12 +74,12 @@ impl LiveEntries {
         self.had_messages = true;
     }
 
-    /// Like [`LiveEntries::add`], for the entry that is being applied or one that is live.
+    /// Counts one more message in the entry at `index`, which must be live or being applied.
     pub fn add_to(&mut self, index: u64) {
         if index == self.open.index {
-            self.add()
+            self.add();
         } else {
-            self.restore(index, 1)
+            self.add_to_closed(index, 1);
         }
     }
 
@@ -101,7 +110,7 @@ impl LiveEntries {
             if index == self.open.index {
                 self.open.messages += 1;
             } else {
-                self.restore(index, 1);
+                self.add_to_closed(index, 1);
             }
         }
         let indexes = before.iter().map(|(index, _)| index);
@@ -109,6 +118,7 @@ impl LiveEntries {
             .extend(indexes.filter(|index| self.counts.get(*index).is_none()));
     }
 
+    /// Subtracts the collected removals from their entry, and frees the entry if it is empty then.
     fn flush(&mut self) {
         let EntryCount { index, messages } = std::mem::take(&mut self.removed);
         if messages == 0 {
@@ -117,6 +127,10 @@ impl LiveEntries {
         // While an entry is being applied, its messages are counted only in `open`, never in
         // `counts`.
         if index == self.open.index && self.open.messages > 0 {
+            assert!(
+                messages <= self.open.messages,
+                "a message leaves its entry once"
+            );
             self.open.messages -= messages;
             return;
         }
@@ -124,6 +138,7 @@ impl LiveEntries {
             .counts
             .get_mut(index)
             .expect("a message's entry is counted");
+        assert!(messages <= *count, "a message leaves its entry once");
         *count -= messages;
         if *count == 0 {
             self.counts.remove(index);
@@ -137,7 +152,7 @@ impl LiveEntries {
         self.flush();
         let EntryCount { index, messages } = std::mem::take(&mut self.open);
         if messages > 0 {
-            self.restore(index, messages);
+            self.add_to_closed(index, messages);
         } else if self.had_messages {
             self.freed.push(index);
         }
@@ -145,7 +160,7 @@ impl LiveEntries {
     }
 
     /// Adds messages to an entry that is not open.
-    pub(crate) fn restore(&mut self, index: u64, messages: u32) {
+    pub(crate) fn add_to_closed(&mut self, index: u64, messages: u32) {
         let before = self.counts.get(index).copied().unwrap_or(0);
         self.counts.insert(index, before.saturating_add(messages));
     }
@@ -155,6 +170,7 @@ impl LiveEntries {
         self.counts.len()
     }
 
+    /// Whether the entry at `index` holds a message.
     pub fn is_live(&self, index: u64) -> bool {
         self.counts.get(index).is_some()
     }
@@ -174,6 +190,8 @@ impl LiveEntries {
         self.freed.extend(indexes);
     }
 
+    /// Appends the indexes of the entries that have lost their last message since the previous
+    /// call.
     pub(crate) fn take_freed(&mut self, out: &mut Vec<u64>) {
         out.append(&mut self.freed);
     }

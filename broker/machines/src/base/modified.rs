@@ -34,22 +34,29 @@ impl<'de> serde::Deserialize<'de> for Modified {
 impl Modified {
     /// The size limit for the annotations that consumers add to one message.
     pub const BYTES_MAX: usize = 16 << 10;
-    /// The limit for their number. One small command makes every replica merge them for thousands
-    /// of messages.
+    /// The highest number of annotations that consumers may add to one message. It is low because
+    /// one small command makes every replica merge them for thousands of messages.
     pub const ENTRIES_MAX: usize = 32;
 
-    /// Whether an encoded map is within both limits.
+    /// Whether an encoded map is within [`Modified::BYTES_MAX`] and [`Modified::ENTRIES_MAX`].
     pub fn fits(map: &[u8]) -> bool {
-        map.len() <= Self::BYTES_MAX
-            && !matches!(Value::of(map), Value::Map(items) if items.len() > 2 * Self::ENTRIES_MAX)
+        if map.len() > Self::BYTES_MAX {
+            return false;
+        }
+        match Value::of(map) {
+            // Keys and values each count as an item.
+            Value::Map(items) => items.len() <= 2 * Self::ENTRIES_MAX,
+            _ => true,
+        }
     }
 
     /// Merges these annotations into those that the message has brought from earlier queues.
     pub fn add_to(&self, annotations: &mut Annotations) {
-        annotations.modified = merged(&annotations.modified, &self.0).into();
+        annotations.modified = merge_within_limits(&annotations.modified, &self.0).into();
     }
 
-    /// A copy of a publish payload with these annotations; `None` if it is malformed.
+    /// Returns a copy of a publish payload with these annotations added; `None` if the payload is
+    /// malformed.
     #[cold]
     pub(crate) fn annotate(&self, payload: &Bytes) -> Option<Bytes> {
         let stored = Stored::decode(payload).ok()?;
@@ -72,8 +79,12 @@ impl Modified {
 }
 
 /// Merges two encoded maps. If the result is too large, only `new` is kept.
-pub(crate) fn merged(old: &[u8], new: &[u8]) -> Vec<u8> {
-    let both = (!old.is_empty()).then(|| merge_annotations(old, new));
-    both.filter(|both| Modified::fits(both))
-        .unwrap_or_else(|| new.to_vec())
+pub(crate) fn merge_within_limits(old: &[u8], new: &[u8]) -> Vec<u8> {
+    if !old.is_empty() {
+        let both = merge_annotations(old, new);
+        if Modified::fits(&both) {
+            return both;
+        }
+    }
+    new.to_vec()
 }

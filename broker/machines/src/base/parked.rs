@@ -1,4 +1,5 @@
-//! The machine of a dormant replica, in as little memory as is worth the time.
+//! Keeps the machine of a dormant replica in little memory: a small machine is packed into its
+//! snapshot.
 
 use std::sync::Arc;
 
@@ -10,42 +11,47 @@ use super::AnyMachine;
 /// hold up its thread.
 const PACKED_MEMORY_MAX: usize = 16 << 10;
 
-/// A machine that nothing is applied to. A clone is cheap.
+/// The machine of a dormant replica. Nothing is applied to it, and a clone is cheap.
 #[derive(Clone, Debug)]
 pub enum Parked {
-    /// The counters that belong to this replica, and then the snapshot.
+    /// The encoded counters that belong to this replica, followed by the machine's snapshot.
     Packed(Arc<[u8]>),
+    /// A machine that is too large to pack, or that has unacked messages.
     Whole(Arc<AnyMachine>),
 }
 
 impl Parked {
+    /// Parks a machine, and packs it if that is worthwhile.
     pub fn new(machine: AnyMachine) -> Self {
         // The statistics of unsettled messages are not in a snapshot.
         if machine.memory() > PACKED_MEMORY_MAX || machine.contents().unacked > 0 {
             return Self::Whole(Arc::new(machine));
         }
+
         let counters = (machine.base().initial_totals, machine.base().local_totals);
         let mut bytes = postcard::to_allocvec(&counters).expect("it writes to memory");
-        machine
-            .snapshot()
-            .iter()
-            .for_each(|chunk| bytes.extend_from_slice(chunk));
+        for chunk in machine.snapshot() {
+            bytes.extend_from_slice(&chunk);
+        }
         Self::Packed(bytes.into())
     }
 
-    /// The machine as it was. `empty` makes a new one for the same queue.
-    pub fn unpack(self, empty: impl FnOnce() -> AnyMachine) -> Arc<AnyMachine> {
+    /// Returns the machine as it was parked. `new_machine` must create an empty machine for the
+    /// same queue.
+    pub fn unpack(self, new_machine: impl FnOnce() -> AnyMachine) -> Arc<AnyMachine> {
         let bytes = match self {
             Self::Packed(bytes) => bytes,
             Self::Whole(machine) => return machine,
         };
-        let (counters, snapshot) =
+        let ((initial_totals, local_totals), snapshot) =
             postcard::take_from_bytes(&bytes).expect("this process has packed it");
-        let mut machine = empty()
+        let mut machine = new_machine()
             .restored(&[Bytes::copy_from_slice(snapshot)])
             .expect("this process has packed it");
+
         let base = machine.base_mut();
-        (base.initial_totals, base.local_totals) = counters;
+        base.initial_totals = initial_totals;
+        base.local_totals = local_totals;
         Arc::new(machine)
     }
 }

@@ -29,63 +29,92 @@ struct ReceivedFrom {
     index: u64,
 }
 
+impl ReceivedFrom {
+    /// Whether the message with this number was received, or is below the floor.
+    fn contains(&self, id: u64) -> bool {
+        let range = self.ranges.range(..=id).next_back();
+        id < self.floor || range.is_some_and(|(_, last)| id <= *last)
+    }
+
+    /// Adds a number to the range that it touches, or as a new range.
+    fn insert(&mut self, id: u64) {
+        if let Some((_, last)) = self.ranges.range_mut(..=id).next_back()
+            && id <= last.saturating_add(1)
+        {
+            *last = id.max(*last);
+        } else {
+            self.ranges.insert(id, id);
+        }
+    }
+
+    /// Forgets the ranges below the floor, and the lowest ones if there are too many.
+    fn forget_old_ranges(&mut self) {
+        while let Some((_, &last)) = self.ranges.first_key_value()
+            && (last < self.floor || self.ranges.len() > RANGES_MAX)
+        {
+            self.remembered_from = self.remembered_from.max(last.saturating_add(1));
+            self.ranges.pop_first();
+        }
+    }
+}
+
+/// The messages that this queue has received from other queues.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct ReceivedOrigins {
+    /// What was received from each source queue, by [`Origin::group`].
     queues: BTreeMap<u64, ReceivedFrom>,
 }
 
 impl ReceivedOrigins {
+    /// Whether the message with this origin is known to have been received before.
     pub(crate) fn contains(&self, origin: &Origin) -> bool {
-        self.queues.get(&origin.group).is_some_and(|received| {
-            let range = received.ranges.range(..=origin.id).next_back();
-            origin.id < received.floor || range.is_some_and(|(_, last)| origin.id <= *last)
-        })
+        let source = self.queues.get(&origin.group);
+        source.is_some_and(|source| source.contains(origin.id))
     }
 
     /// Whether this is a dead letter that may have been received before, although it is not
     /// remembered.
     pub(crate) fn may_have_forgotten(&self, origin: &Origin) -> bool {
-        origin.is_dead_letter()
-            && self
-                .queues
-                .get(&origin.group)
-                .is_some_and(|received| origin.id < received.remembered_from)
+        if !origin.is_dead_letter() {
+            return false;
+        }
+        let source = self.queues.get(&origin.group);
+        source.is_some_and(|source| origin.id < source.remembered_from)
     }
 
+    /// Records that the message with this origin was received in the log entry at `index`. Does
+    /// nothing for a message without an origin.
     #[inline]
     pub(crate) fn record(&mut self, origin: Option<Origin>, index: u64) {
         let Some(origin) = origin else { return };
-        let received = self.queues.entry(origin.group).or_default();
-        received.index = index;
-        received.floor = received.floor.max(origin.floor);
-        match received.ranges.range_mut(..=origin.id).next_back() {
-            Some((_, last)) if origin.id <= last.saturating_add(1) => *last = origin.id.max(*last),
-            _ => drop(received.ranges.insert(origin.id, origin.id)),
-        }
-        while let Some((_, last)) = received.ranges.first_key_value()
-            && (*last < received.floor || received.ranges.len() > RANGES_MAX)
-        {
-            received.remembered_from = received.remembered_from.max(last.saturating_add(1));
-            received.ranges.pop_first();
-        }
+        let source = self.queues.entry(origin.group).or_default();
+        source.index = index;
+        source.floor = source.floor.max(origin.floor);
+        source.insert(origin.id);
+        source.forget_old_ranges();
+
         if self.queues.len() > SOURCES_MAX {
-            let mut by_age: Vec<_> = self
-                .queues
-                .iter()
-                .map(|(group, received)| (received.index, *group))
-                .collect();
-            let median = *by_age.select_nth_unstable(SOURCES_MAX / 2).1;
-            self.queues
-                .retain(|group, received| (received.index, *group) >= median);
+            self.forget_older_half();
         }
     }
 
+    /// Forgets the half of the source queues that have sent nothing for longest.
+    fn forget_older_half(&mut self) {
+        let mut by_age: Vec<_> = self
+            .queues
+            .iter()
+            .map(|(group, source)| (source.index, *group))
+            .collect();
+        let (_, &mut median, _) = by_age.select_nth_unstable(SOURCES_MAX / 2);
+        self.queues
+            .retain(|group, source| (source.index, *group) >= median);
+    }
+
+    /// Whether the numbers of source queues and of ranges are within their bounds, for checking a
+    /// snapshot.
     pub(crate) fn is_within_limits(&self) -> bool {
-        self.queues.len() <= SOURCES_MAX
-            && self
-                .queues
-                .values()
-                .all(|received| received.ranges.len() <= RANGES_MAX)
+        let mut sources = self.queues.values();
+        sources.len() <= SOURCES_MAX && sources.all(|source| source.ranges.len() <= RANGES_MAX)
     }
 }
 

@@ -1,8 +1,9 @@
-//! De-duplication for a time: the keys of the messages that a queue has taken in lately.
+//! Time-limited de-duplication: remembers the keys of the messages that a queue has accepted
+//! recently.
 //!
 //! An exchange keeps no keys. It passes each one on with its message, and every target queue has a
 //! cache for that exchange. So a key is committed together with its message, and a repeat still
-//! reaches a queue that has missed the first.
+//! reaches a queue that has missed the first copy.
 //!
 //! A message that has died before, or that an operator moves or migrates, is no repeat: it has had
 //! its key since its first publish.
@@ -17,70 +18,108 @@ use warren_proto::version;
 use super::snapshot::{Error, Reader, Writer, ensure};
 use super::{Arrival, Base, Effect, Rules, Verdict};
 
-/// The most caches of one queue. Each entry looks at all of them. Beyond it, the one whose keys end
-/// first is forgotten.
+/// The most caches that one queue keeps, because each log entry looks at all of them. Beyond this
+/// number, the cache whose keys end first is forgotten.
 const CACHES_MAX: usize = 256;
-/// About the memory for one key in the two trees of a cache.
+/// The approximate memory for one key in the two trees of a cache, in bytes.
 const KEY_BYTES: usize = 90;
-/// The id of the cache for the queue's own arguments. No exchange has it.
-const OWN: u64 = 0;
+/// The id of the cache that the queue's own arguments configure. No exchange has this id.
+const QUEUE_CACHE_ID: u64 = 0;
 
-/// The caches by their ids. None is empty.
+/// A queue's caches of de-duplication keys.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RecentKeys(BTreeMap<u64, Cache>);
+pub(crate) struct RecentKeys {
+    /// The caches by their ids. None is empty.
+    caches: BTreeMap<u64, Cache>,
+}
 
+/// The digests of the recent keys from one exchange, or for the queue's own arguments.
 #[derive(Clone, Debug, Default)]
 struct Cache {
     keys: BTreeSet<u128>,
-    /// The same keys, by the time at which they are forgotten and then by `added`.
-    order: BTreeMap<(u64, u64), u128>,
+    /// The keys in the order in which they are forgotten.
+    by_expiry: BTreeMap<Expiry, u128>,
+    /// How many keys were ever added.
     added: u64,
 }
 
+/// When a key is forgotten. Keys with the same time are ordered as they were added.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Expiry {
+    /// In milliseconds since 1970; `u64::MAX`: never.
+    until_ms: u64,
+    /// The value of [`Cache::added`] with this key.
+    serial: u64,
+}
+
 impl Cache {
+    /// Adds a key that is remembered until `until_ms`. Returns whether the key is new.
     fn insert(&mut self, until_ms: u64, digest: u128) -> bool {
         self.added += 1;
-        self.order.insert((until_ms, self.added), digest);
+        let serial = self.added;
+        self.by_expiry.insert(Expiry { until_ms, serial }, digest);
         self.keys.insert(digest)
     }
 
-    fn remove_first_while(&mut self, is_gone: impl Fn(u64, usize) -> bool) {
-        while let Some(first) = self
-            .order
-            .first_entry()
-            .filter(|first| is_gone(first.key().0, self.keys.len()))
+    /// Forgets the keys whose time has passed.
+    fn expire(&mut self, now_ms: u64) {
+        while let Some(first) = self.by_expiry.first_entry()
+            && first.key().until_ms <= now_ms
         {
             self.keys.remove(&first.remove());
         }
     }
 
+    /// Forgets keys until there are fewer than `len_max`, for a new key that lasts until
+    /// `until_ms`.
+    fn make_room(&mut self, len_max: usize, until_ms: u64) {
+        // A key that would outlast the new one goes first. Otherwise keys with very long times
+        // could fill the cache for good.
+        if self.keys.len() >= len_max
+            && let Some(last) = self.by_expiry.last_entry()
+            && last.key().until_ms > until_ms
+        {
+            self.keys.remove(&last.remove());
+        }
+        while self.keys.len() >= len_max {
+            let Some((_, digest)) = self.by_expiry.pop_first() else {
+                break;
+            };
+            self.keys.remove(&digest);
+        }
+    }
+
+    /// When the cache's last key is forgotten, in milliseconds since 1970; 0 if it is empty.
     fn end_ms(&self) -> u64 {
-        self.order
-            .last_key_value()
-            .map_or(0, |((until_ms, _), _)| *until_ms)
+        let last = self.by_expiry.last_key_value();
+        last.map_or(0, |(expiry, _)| expiry.until_ms)
     }
 }
 
+/// The two halves of a key's digest as one number.
 fn digest(key: &DeduplicationKey) -> u128 {
     u128::from(key.high) << 64 | u128::from(key.low)
 }
 
 impl RecentKeys {
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.caches.is_empty()
     }
 
+    /// The number of keys in all caches.
     pub(crate) fn len(&self) -> usize {
-        self.0.values().map(|cache| cache.keys.len()).sum()
+        self.caches.values().map(|cache| cache.keys.len()).sum()
     }
 
+    /// Approximate memory use in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.len() * KEY_BYTES
     }
 
-    /// When the next cache has no keys left. An idle queue needs an entry then, to free it.
+    /// The next time at which a cache has no keys left, in milliseconds since 1970. An idle queue
+    /// needs a log entry then, to free the cache.
     pub(crate) fn next_end_ms(&self) -> Option<u64> {
-        self.0
+        self.caches
             .values()
             .map(Cache::end_ms)
             .filter(|end_ms| *end_ms < u64::MAX)
@@ -89,70 +128,64 @@ impl RecentKeys {
 
     /// Forgets the keys whose time has passed.
     pub(super) fn expire(&mut self, now_ms: u64) {
-        self.0.retain(|_, cache| cache.end_ms() > now_ms);
-        self.0
-            .values_mut()
-            .for_each(|cache| cache.remove_first_while(|until_ms, _| until_ms <= now_ms));
+        self.caches.retain(|_, cache| cache.end_ms() > now_ms);
+        for cache in self.caches.values_mut() {
+            cache.expire(now_ms);
+        }
     }
 
     fn contains(&self, key: &DeduplicationKey) -> bool {
-        self.0
-            .get(&key.cache)
-            .is_some_and(|cache| cache.keys.contains(&digest(key)))
+        let cache = self.caches.get(&key.cache);
+        cache.is_some_and(|cache| cache.keys.contains(&digest(key)))
     }
 
+    /// Remembers a key in the cache that it names, for its TTL. A known key keeps its time.
     fn insert(&mut self, key: &DeduplicationKey, now_ms: u64) {
         if key.ttl_ms == Some(0) || self.contains(key) {
             return;
         }
-        if self.0.len() >= CACHES_MAX
-            && !self.0.contains_key(&key.cache)
-            && let Some((&first, _)) = self
-                .0
-                .iter()
-                .min_by_key(|(id, cache)| (**id == OWN, cache.end_ms()))
-        {
-            self.0.remove(&first);
+        if self.caches.len() >= CACHES_MAX && !self.caches.contains_key(&key.cache) {
+            self.evict_cache();
         }
-        let cache = self.0.entry(key.cache).or_default();
-        let until_ms = key
-            .ttl_ms
-            .map_or(u64::MAX, |ttl_ms| now_ms.saturating_add(ttl_ms));
-        // A key that would outlast the new one makes room first. Otherwise keys with very long
-        // times could fill the cache for good.
-        if cache.keys.len() >= key.len_max as usize
-            && let Some(last) = cache
-                .order
-                .last_entry()
-                .filter(|last| last.key().0 > until_ms)
-        {
-            cache.keys.remove(&last.remove());
-        }
-        cache.remove_first_while(|_, len| len >= key.len_max as usize);
-        cache.insert(until_ms, digest(key));
+
+        let until_ms = match key.ttl_ms {
+            Some(ttl_ms) => now_ms.saturating_add(ttl_ms),
+            None => u64::MAX,
+        };
+        let cache = self.caches.entry(key.cache).or_default();
+        cache.make_room(key.len_max as usize, until_ms);
+        let is_new = cache.insert(until_ms, digest(key));
+        assert!(is_new, "a cache has each key once");
     }
 
+    /// Forgets the exchange's cache whose keys end first. The queue's own cache goes last.
+    fn evict_cache(&mut self) {
+        let caches = self.caches.iter();
+        let victim = caches.min_by_key(|(id, cache)| (**id == QUEUE_CACHE_ID, cache.end_ms()));
+        if let Some((&id, _)) = victim {
+            self.caches.remove(&id);
+        }
+    }
+
+    /// Writes all caches to a snapshot.
     pub(super) fn write(&self, out: &mut Writer) {
-        out.put(self.0.len());
-        for (id, cache) in &self.0 {
+        out.put(self.caches.len());
+        for (id, cache) in &self.caches {
             out.put(id);
-            out.list(
-                cache
-                    .order
-                    .iter()
-                    .map(|((until_ms, _), digest)| (until_ms, digest.to_le_bytes())),
-            );
+            let keys = cache.by_expiry.iter();
+            out.list(keys.map(|(expiry, digest)| (expiry.until_ms, digest.to_le_bytes())));
         }
     }
 
+    /// Reads what [`RecentKeys::write`] has written.
     pub(super) fn read(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
-        for _ in 0..input.take::<usize>()? {
-            let cache = self.0.entry(input.take()?).or_default();
+        let cache_count: usize = input.take()?;
+        for _ in 0..cache_count {
+            let id = input.take()?;
+            let cache = self.caches.entry(id).or_default();
             while let Some((until_ms, digest)) = input.item()? {
-                ensure(
-                    cache.insert(until_ms, u128::from_le_bytes(digest)),
-                    "de-duplication key",
-                )?;
+                let is_new = cache.insert(until_ms, u128::from_le_bytes(digest));
+                ensure(is_new, "de-duplication key")?;
             }
             ensure(cache.added > 0, "de-duplication keys")?;
         }
@@ -161,31 +194,31 @@ impl RecentKeys {
 }
 
 impl Base {
-    /// The keys of a message: that from an exchange, and that for the queue's own arguments.
+    /// The de-duplication keys of a message: the one that an exchange has added, and the one that
+    /// the queue's own arguments select.
     fn deduplication_keys(&self, message: &Arrival<'_>) -> [Option<DeduplicationKey>; 2] {
         let stored = &message.stored;
-        let own = self.config.settings.key_cache.as_ref();
-        // No exchange has a key for what a queue passes on.
-        let is_passed_on = stored.origin.is_some_and(|origin| origin.is_dead_letter());
-        let annotations = if is_passed_on {
-            &[]
+        // No exchange adds a key to a dead letter: its annotations are from its first publish.
+        let is_dead_letter = stored.origin.is_some_and(|origin| origin.is_dead_letter());
+        let annotations = if is_dead_letter {
+            Annotations::default()
         } else {
-            stored.annotations
+            Annotations::decode(stored.annotations).unwrap_or_default()
         };
-        let annotations = Annotations::decode(annotations).unwrap_or_default();
-        if stored.is_moved
-            || annotations.note.is_some_and(|note| note.is_migrated)
-            || self.is_repeat(stored)
-        {
+
+        let is_migrated = annotations.note.is_some_and(|note| note.is_migrated);
+        if stored.is_moved || is_migrated || self.is_repeat(stored) {
             return [None, None];
         }
-        let own = own.and_then(|cache| {
-            cache.key(
-                OWN,
-                &Message::read(message.payload).ok()?.properties()?.headers?,
-            )
-        });
-        [annotations.deduplication, own]
+        [annotations.deduplication, self.queue_key(message.payload)]
+    }
+
+    /// The de-duplication key that the queue's own arguments select from a message's headers.
+    fn queue_key(&self, payload: &[u8]) -> Option<DeduplicationKey> {
+        let cache = self.config.settings.key_cache.as_ref()?;
+        let message = Message::read(payload).ok()?;
+        let headers = message.properties()?.headers?;
+        cache.key(QUEUE_CACHE_ID, &headers)
     }
 }
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{size_of, take};
 
 use super::disposal::dispose;
-use super::message_groups::MessageGroups;
+use super::message_groups::{MemberState, MessageGroups};
 use crate::base::block_map::BlockMap;
 use crate::base::{Grouping, Modified, TREE_ENTRY};
 
@@ -22,6 +22,8 @@ pub(super) struct Attributes {
     pub(super) key: u128,
 }
 
+/// The attributes of a queue's messages, with the indexes that follow from them. The queue must
+/// report each message that becomes ready, is delivered or leaves.
 #[derive(Clone, Debug, Default)]
 pub(super) struct AttributeIndex {
     /// The attributes by message number, for ready, delayed and unacked messages.
@@ -34,12 +36,15 @@ pub(super) struct AttributeIndex {
     keys: BTreeSet<u128>,
     /// Consumers' annotations by message number.
     modified: BTreeMap<u64, Modified>,
+    /// The memory that `modified` takes, in bytes.
     modified_bytes: usize,
-    /// Follows the states of the messages that were added to it.
+    /// The message groups, if the queue has them. The queue adds their members, and this index
+    /// passes the members' changes of state on.
     pub(super) message_groups: Option<Box<MessageGroups>>,
 }
 
 impl Drop for AttributeIndex {
+    /// Leaves large collections to another thread to free.
     fn drop(&mut self) {
         let all = take(&mut self.all);
         dispose(all.len(), (all, take(&mut self.due), take(&mut self.keys)));
@@ -48,7 +53,8 @@ impl Drop for AttributeIndex {
 }
 
 impl AttributeIndex {
-    /// A copy that only answers for single messages. It shares their attributes with this index.
+    /// Returns a copy in which the attributes and annotations of single messages can be looked up.
+    /// It has no expiry index, keys, ready size or message groups, and so is cheap.
     pub(super) fn lookup_copy(&self) -> Self {
         let mut copy = Self::default();
         copy.all = self.all.clone();
@@ -57,18 +63,17 @@ impl AttributeIndex {
         copy
     }
 
-    /// Begins, changes or ends the message groups.
+    /// Begins or changes the message groups, or ends them if `settings` is `None`.
     pub(super) fn set_grouping(&mut self, settings: Option<&Grouping>) {
-        match (self.message_groups.take(), settings.cloned()) {
-            (Some(mut groups), Some(settings)) => {
-                groups.configure(settings);
-                self.message_groups = Some(groups);
+        let Some(settings) = settings else {
+            if let Some(groups) = self.message_groups.take() {
+                dispose(groups.members_len(), groups);
             }
-            (Some(groups), None) => dispose(groups.members_len(), groups),
-            (None, settings) => {
-                self.message_groups =
-                    settings.map(|settings| Box::new(MessageGroups::new(settings)))
-            }
+            return;
+        };
+        match &mut self.message_groups {
+            Some(groups) => groups.configure(settings.clone()),
+            None => self.message_groups = Some(Box::new(MessageGroups::new(settings.clone()))),
         }
     }
 
@@ -107,10 +112,10 @@ impl AttributeIndex {
         self.mark_not_ready(seq);
     }
 
-    /// Like [`AttributeIndex::remove`], for a ready message.
+    /// Removes the attributes of a ready message that leaves the queue. Returns its annotations.
     pub(super) fn remove_ready(&mut self, seq: u64) -> Option<Modified> {
         if let Some(groups) = &mut self.message_groups {
-            groups.remove(seq, true);
+            groups.remove(seq, MemberState::Ready);
         }
         self.mark_not_ready(seq);
         self.remove(seq)
@@ -138,35 +143,40 @@ impl AttributeIndex {
     #[inline]
     pub(super) fn remove(&mut self, seq: u64) -> Option<Modified> {
         if let Some(groups) = &mut self.message_groups {
-            groups.remove(seq, false);
+            groups.remove(seq, MemberState::Unsettled);
         }
-        if !self.all.is_empty()
-            && let Some(attributes) = self.all.remove(seq)
-            && attributes.key > 0
-        {
-            self.keys.remove(&attributes.key);
+
+        // Most queues have no attributes or annotations, and save the searches.
+        if !self.all.is_empty() {
+            let attributes = self.all.remove(seq).unwrap_or_default();
+            if attributes.key > 0 {
+                self.keys.remove(&attributes.key);
+            }
         }
         if self.modified.is_empty() {
             return None;
         }
-        self.modified
-            .remove(&seq)
-            .inspect(|old| self.modified_bytes -= old.memory())
+        let modified = self.modified.remove(&seq)?;
+        self.modified_bytes -= modified.memory();
+        Some(modified)
     }
 
+    /// The annotations that consumers have added to a message.
     #[inline]
     pub(super) fn modified(&self, seq: u64) -> Option<&Modified> {
         self.modified.get(&seq)
     }
 
+    /// Replaces the annotations that consumers have added to a message.
     pub(super) fn set_modified(&mut self, seq: u64, modified: Modified) {
         self.modified_bytes += modified.memory();
-        self.modified_bytes -= self
-            .modified
-            .insert(seq, modified)
-            .map_or(0, |old| old.memory());
+        let replaced = self.modified.insert(seq, modified);
+        if let Some(replaced) = replaced {
+            self.modified_bytes -= replaced.memory();
+        }
     }
 
+    /// All annotations that consumers have added, by message number.
     pub(super) fn all_modified(&self) -> &BTreeMap<u64, Modified> {
         &self.modified
     }
@@ -176,18 +186,17 @@ impl AttributeIndex {
         self.modified_bytes
     }
 
-    /// Keeps only the attributes of the `unacked` messages. None of these may be ready.
-    pub(super) fn keep_only(&mut self, unacked: impl Iterator<Item = u64>) {
+    /// Forgets all messages but those with the numbers in `kept`, which then count as not ready.
+    pub(super) fn keep_only(&mut self, kept: impl Iterator<Item = u64>) {
         if self.all.is_empty() && self.modified.is_empty() && self.message_groups.is_none() {
             return;
         }
         let before = take(self);
-        let unacked = Vec::from_iter(unacked);
-        self.message_groups = before
-            .message_groups
-            .as_ref()
-            .map(|groups| Box::new(groups.only(unacked.iter().copied())));
-        for seq in unacked {
+        let kept: Vec<u64> = kept.collect();
+        if let Some(groups) = &before.message_groups {
+            self.message_groups = Some(Box::new(groups.copy_only(&kept)));
+        }
+        for seq in kept {
             self.add(seq, before.get(seq));
             if let Some(modified) = before.modified(seq) {
                 self.set_modified(seq, modified.clone());
@@ -195,7 +204,7 @@ impl AttributeIndex {
         }
     }
 
-    /// Changes the size of a message.
+    /// Changes the size with which a message counts against `x-max-length-bytes`.
     pub(super) fn resize(&mut self, seq: u64, size: u32, is_ready: bool) {
         let known = self.all.remove(seq).unwrap_or_default();
         if is_ready {
@@ -204,18 +213,18 @@ impl AttributeIndex {
         self.add(seq, Attributes { size, ..known });
     }
 
-    /// Whether the message has expired.
+    /// Whether the message with this number has expired at `now_ms`.
     pub(super) fn has_expired(&self, seq: u64, now_ms: u64) -> bool {
-        let expires =
-            |attributes: &Attributes| attributes.expires_ms > 0 && attributes.expires_ms <= now_ms;
-        !self.all.is_empty() && self.all.get(seq).is_some_and(expires)
+        let expires_ms = self.get(seq).expires_ms;
+        expires_ms > 0 && expires_ms <= now_ms
     }
 
     /// When the message expires, in milliseconds since 1970; `u64::MAX`: never.
     pub(super) fn expires_ms(&self, seq: u64) -> u64 {
-        Some(self.get(seq).expires_ms)
-            .filter(|at| *at > 0)
-            .unwrap_or(u64::MAX)
+        match self.get(seq).expires_ms {
+            0 => u64::MAX,
+            expires_ms => expires_ms,
+        }
     }
 
     /// The next ready message that expires, as `(expires_ms, message number)`.
@@ -236,6 +245,7 @@ impl AttributeIndex {
         self.due.len() > count && self.due.range(..=(now_ms, u64::MAX)).nth(count).is_some()
     }
 
+    /// The total size of the ready messages for `x-max-length-bytes`.
     pub(super) fn ready_size(&self) -> u64 {
         self.ready_size
     }
@@ -269,11 +279,9 @@ impl AttributeIndex {
 
     /// The attributes of a message; defaults if it has none.
     pub(super) fn get(&self, seq: u64) -> Attributes {
-        let attributes = if self.all.is_empty() {
-            None
-        } else {
-            self.all.get(seq)
-        };
-        attributes.copied().unwrap_or_default()
+        if self.all.is_empty() {
+            return Attributes::default();
+        }
+        self.all.get(seq).copied().unwrap_or_default()
     }
 }

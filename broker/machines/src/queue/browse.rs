@@ -1,6 +1,6 @@
 //! Lists and counts a queue's messages for operators.
 
-use super::QueueMachine;
+use super::{QueueMachine, Unacked};
 use crate::base::{Cached, Listed, LogRef, MessageState};
 
 impl QueueMachine {
@@ -37,6 +37,15 @@ impl QueueMachine {
         messages
     }
 
+    /// The tag of the consumer in this slot; empty for [`Unacked::GET`].
+    pub(super) fn consumer_tag(&self, slot: u32) -> String {
+        if slot == Unacked::GET {
+            String::new()
+        } else {
+            self.base.consumers.get(slot).attach.tag.clone()
+        }
+    }
+
     /// Finds the oldest among the first ready message of each priority and the first `unacked_max`
     /// unacked messages.
     pub(super) fn oldest_message(&self, unacked_max: usize) -> Option<LogRef> {
@@ -49,7 +58,7 @@ impl QueueMachine {
     /// on.
     pub(super) fn count_cached(&self, cached_from: u64) -> Cached {
         let mut cached = Cached::default();
-        for log_ref in self.ready.since(cached_from) {
+        for log_ref in self.ready.in_entries_from(cached_from) {
             cached.ready += 1;
             cached.bytes += u64::from(log_ref.len);
         }

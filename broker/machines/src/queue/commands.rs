@@ -6,32 +6,53 @@ use std::collections::BTreeMap;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::Exit;
 
+use super::ready::Message;
 use super::{QueueMachine, Unacked};
 use crate::base::{Effect, Leaving, Redelivered};
 
+/// A delivery that a resync repeats.
+#[derive(Clone, Copy)]
+struct RepeatedDelivery<'a> {
+    /// The session's number for the consumer; 0 for a basic.get.
+    consumer: u32,
+    /// The message's number in the queue.
+    seq: u64,
+    unacked: &'a Unacked,
+}
+
 impl QueueMachine {
-    pub(super) fn deliver(&self, number: u64, unacked: &Unacked) -> Effect {
-        let (consumer, delivery_id, get_seq) = match unacked.consumer {
-            Unacked::GET => (0, 0, unacked.delivery),
-            slot => (
-                self.base.consumers.get(slot).attach.consumer,
-                unacked.delivery,
-                0,
-            ),
-        };
+    /// The effect that delivers the message with the number `seq` to the holder in `unacked`.
+    pub(super) fn delivery_effect(&self, seq: u64, unacked: &Unacked) -> Effect {
+        let is_get = unacked.consumer == Unacked::GET;
         Effect::Deliver {
             session: self.base.sessions[unacked.session].id,
-            consumer,
-            delivery_id,
-            get_seq,
-            seq: number,
+            consumer: self.consumer_number(unacked),
+            delivery_id: if is_get { 0 } else { unacked.delivery },
+            get_seq: if is_get { unacked.delivery } else { 0 },
+            seq,
             redelivered: unacked.acquired > 0,
             is_early: false,
             acquired: unacked.acquired,
             failed: unacked.failed,
-            modified: self.attribute_index.modified(number).cloned(),
+            modified: self.attribute_index.modified(seq).cloned(),
             log_ref: unacked.log_ref,
         }
+    }
+
+    /// The session's number for the consumer that holds a message; 0 for a basic.get.
+    #[inline]
+    pub(super) fn consumer_number(&self, unacked: &Unacked) -> u32 {
+        if unacked.consumer == Unacked::GET {
+            0
+        } else {
+            self.base.consumers.get(unacked.consumer).attach.consumer
+        }
+    }
+
+    /// The reply that follows the delivery for a basic.get.
+    fn get_ok(&self) -> ReplyKind {
+        let ready = self.ready.len() as u64;
+        ReplyKind::GetOk(queue::GetOk { ready })
     }
 
     /// Replies with the ready message at `position`, counted from 1, as for a basic.get without
@@ -39,50 +60,44 @@ impl QueueMachine {
     pub(super) fn peek(&self, slot: u32, seq: u64, position: u32, out: &mut Vec<Effect>) {
         let skipped = (position as usize).saturating_sub(1);
         let Some((number, log_ref)) = self.ready.messages().nth(skipped) else {
-            return self
-                .base
-                .reply(slot, seq, ReplyKind::GetEmpty(queue::GetEmpty {}), out);
+            let reply = ReplyKind::GetEmpty(queue::GetEmpty {});
+            self.base.reply(slot, seq, reply, out);
+            return;
         };
-        let unacked = Unacked {
-            log_ref,
-            delivery: seq,
-            session: slot,
-            consumer: Unacked::GET,
-            ..Unacked::default()
-        };
-        out.push(self.deliver(number, &unacked));
-        let ready = self.ready.len() as u64;
-        self.base
-            .reply(slot, seq, ReplyKind::GetOk(queue::GetOk { ready }), out);
+        let unacked = Unacked::new(Message::new(log_ref), slot, Unacked::GET, seq);
+        out.push(self.delivery_effect(number, &unacked));
+        self.base.reply(slot, seq, self.get_ok(), out);
     }
 
+    /// Applies a basic.get: delivers the next ready message to the session in `slot`, and replies.
     pub(super) fn get(&mut self, slot: u32, seq: u64, get: queue::Get, out: &mut Vec<Effect>) {
         self.record_use();
         self.receivers[slot].is_receiver = true;
+
         // The previous leader may have answered this command already, or have given the next
         // message to somebody else.
         if self.handover.is_some() || self.receivers[slot].unfenced_term > 0 {
-            return self
-                .base
-                .reply(slot, seq, ReplyKind::GetAgain(queue::GetAgain {}), out);
+            let reply = ReplyKind::GetAgain(queue::GetAgain {});
+            self.base.reply(slot, seq, reply, out);
+            return;
         }
+
         self.expire_all();
         let Some((number, message)) = self.take_next() else {
             self.base.local_totals.got_empty += 1;
-            return self
-                .base
-                .reply(slot, seq, ReplyKind::GetEmpty(queue::GetEmpty {}), out);
+            let reply = ReplyKind::GetEmpty(queue::GetEmpty {});
+            self.base.reply(slot, seq, reply, out);
+            return;
         };
+
         let unacked = Unacked::new(message, slot, Unacked::GET, seq);
-        out.push(self.deliver(number, &unacked));
-        self.delivered_to_get(number, unacked, get.no_ack);
+        out.push(self.delivery_effect(number, &unacked));
+        self.record_get_delivery(number, unacked, get.no_ack);
         if get.is_acked_by_session {
             self.base.local_totals.got_no_ack += 1;
             self.acked_by_sessions.insert(number);
         }
-        let ready = self.ready.len() as u64;
-        self.base
-            .reply(slot, seq, ReplyKind::GetOk(queue::GetOk { ready }), out);
+        self.base.reply(slot, seq, self.get_ok(), out);
     }
 
     /// Answers a basic.get that was applied before. If the session no longer holds a message from
@@ -93,9 +108,8 @@ impl QueueMachine {
         });
         let reply = match delivered {
             Some((number, unacked)) => {
-                out.push(self.deliver(number, unacked));
-                let ready = self.ready.len() as u64;
-                ReplyKind::GetOk(queue::GetOk { ready })
+                out.push(self.delivery_effect(number, unacked));
+                self.get_ok()
             }
             None => ReplyKind::GetAgain(queue::GetAgain {}),
         };
@@ -119,56 +133,63 @@ impl QueueMachine {
         self.base.reply(slot, seq, reply, out);
     }
 
+    /// Removes the ready and the delayed messages, and returns the count to report to the client.
+    ///
+    /// During a handover, a client may hold any of the leased messages. These stay ready for now,
+    /// and the end of the handover removes those that nobody holds.
     pub(super) fn purge(&mut self) -> u64 {
         self.expire_all();
-        let (leased, promised) = self.take_leased_for_purge();
-        let count = (self.ready.len() + self.delayed.len()) as u64;
-        // To update the live entries, iterate over either the remaining or the purged messages,
-        // whichever are fewer.
-        if count > (self.unacked.len() + self.base.dead_letters.len()) as u64 {
-            let unacked = self
-                .stored_unacked()
-                .map(|(_, unacked)| unacked.log_ref.index);
-            let dead_letters = self
-                .base
-                .dead_letters
-                .from(0)
-                .map(|(_, letter)| letter.log_ref.index);
-            let leased = leased.iter().map(|(_, message)| message.log_ref.index);
-            let kept = &Vec::from_iter(unacked.chain(dead_letters).chain(leased));
-            self.base
-                .exits()
-                .remove(Leaving::AllBut { count, kept }, Exit::Purged);
+        let was_purged = self
+            .handover
+            .as_ref()
+            .is_some_and(|handover| handover.is_purged);
+        let spared = self.take_leased_for_purge();
+        let mut count = (self.ready.len() + self.delayed.len()) as u64;
+        self.release_purged_entries(count, &spared);
+
+        self.ready.clear();
+        self.delayed.clear();
+        let unacked_numbers = self.unacked.iter().map(|(seq, _)| seq);
+        let spared_numbers = spared.iter().map(|(seq, _)| *seq);
+        self.attribute_index
+            .keep_only(unacked_numbers.chain(spared_numbers));
+
+        // Only the first purge of a handover reports the spared messages as removed.
+        if !was_purged {
+            count += spared.len() as u64;
+        }
+        for (seq, message) in spared {
+            self.ready.requeue(seq, message);
+            self.attribute_index.mark_ready(seq);
+        }
+        count
+    }
+
+    /// Releases the log entries of all `count` ready and delayed messages, and counts these as
+    /// purged. The `spared` messages are no longer among the ready ones, and keep their entries.
+    fn release_purged_entries(&mut self, count: u64, spared: &[(u64, Message)]) {
+        // Iterate over either the remaining or the purged messages, whichever are fewer.
+        let remaining = self.unacked.len() + self.base.dead_letters.len();
+        if count > remaining as u64 {
+            let mut kept = Vec::new();
+            kept.extend(
+                self.stored_unacked()
+                    .map(|(_, unacked)| unacked.log_ref.index),
+            );
+            kept.extend(self.base.dead_letters.entry_indexes());
+            kept.extend(spared.iter().map(|(_, message)| message.log_ref.index));
+            let leaving = Leaving::AllBut { count, kept: &kept };
+            self.base.exits().remove(leaving, Exit::Purged);
         } else {
-            let delayed = self
-                .delayed
-                .iter()
-                .map(|(_, delayed)| delayed.message.log_ref);
-            for log_ref in Vec::from_iter(
-                self.ready
-                    .messages()
-                    .map(|(_, log_ref)| log_ref)
-                    .chain(delayed),
-            ) {
+            for (_, log_ref) in self.ready.messages().chain(self.delayed.log_refs()) {
                 self.base
                     .exits()
                     .remove(Leaving::One(log_ref), Exit::Purged);
             }
         }
-        self.ready.clear();
-        let unacked = self.unacked.iter().map(|(seq, _)| seq);
-        self.attribute_index
-            .keep_only(unacked.chain(leased.iter().map(|(seq, _)| *seq)));
-        for (seq, message) in leased {
-            self.ready.requeue(seq, message);
-            self.attribute_index.mark_ready(seq);
-        }
-        self.delayed.clear();
-        count + promised
     }
 
-    /// Repeats the unacked deliveries that a resync asks for. Returns whether some were left out
-    /// because of its size limit.
+    /// Repeats the unacked deliveries that a resync asks for, as far as its size limit allows.
     pub(super) fn repeat_deliveries(
         &self,
         slot: u32,
@@ -178,90 +199,89 @@ impl QueueMachine {
         if self.receivers[slot].unacked == 0 {
             return Redelivered::All;
         }
-        // The number of the first delivery to repeat, by the consumer's slot.
-        let mut wanted = BTreeMap::from([(Unacked::GET, request.first_get)]);
-        for asked in &request.consumers {
-            if let Some(&consumer) = self.base.sessions[slot].consumers.get(&asked.consumer) {
-                let next = wanted.entry(consumer).or_insert(asked.next);
-                *next = asked.next.min(*next);
-            }
+        let mut deliveries = self.requested_deliveries(slot, request);
+        let requested = deliveries.len();
+        if request.bytes_max > 0 {
+            deliveries = keep_oldest(&deliveries, request.bytes_max);
         }
-        let mut again: Vec<_> = self
-            .stored_unacked()
-            .filter(|(_, unacked)| unacked.session == slot)
-            .filter(|(_, unacked)| {
-                wanted
-                    .get(&unacked.consumer)
-                    .is_some_and(|next| unacked.delivery >= *next)
-            })
-            .map(|(number, unacked)| {
-                (
-                    self.consumer_number(unacked),
-                    unacked.delivery,
-                    number,
-                    unacked,
-                )
-            })
-            .collect();
-        again.sort_unstable_by_key(|(consumer, delivery, _, _)| (*consumer, *delivery));
-        let is_partial = request.bytes_max > 0 && keep_oldest(&mut again, request.bytes_max);
-        let ready = self.ready.len() as u64;
-        for (_, delivery, number, unacked) in again {
-            out.push(self.deliver(number, unacked));
+
+        for delivery in &deliveries {
+            let unacked = delivery.unacked;
+            out.push(self.delivery_effect(delivery.seq, unacked));
             if unacked.consumer == Unacked::GET {
-                self.base.reply(
-                    slot,
-                    delivery,
-                    ReplyKind::GetOk(queue::GetOk { ready }),
-                    out,
-                );
+                self.base.reply(slot, unacked.delivery, self.get_ok(), out);
             }
         }
-        if is_partial {
+        if deliveries.len() < requested {
             Redelivered::Partial
         } else {
             Redelivered::All
         }
     }
 
-    pub(super) fn consumer_number(&self, unacked: &Unacked) -> u32 {
-        if unacked.consumer == Unacked::GET {
-            0
-        } else {
-            self.base.consumers.get(unacked.consumer).attach.consumer
+    /// The unacked deliveries that a resync asks for, sorted by consumer and delivery number.
+    fn requested_deliveries(
+        &self,
+        slot: u32,
+        request: &queue::Resync,
+    ) -> Vec<RepeatedDelivery<'_>> {
+        // The number of the first delivery to repeat, by the consumer's slot.
+        let mut first_wanted = BTreeMap::from([(Unacked::GET, request.first_get)]);
+        for requested in &request.consumers {
+            if let Some(consumer) = self.base.consumer_slot(slot, requested.consumer) {
+                let first = first_wanted.entry(consumer).or_insert(requested.next);
+                *first = requested.next.min(*first);
+            }
         }
+
+        let mut deliveries = Vec::new();
+        for (seq, unacked) in self.stored_unacked() {
+            if unacked.session == slot
+                && let Some(&first) = first_wanted.get(&unacked.consumer)
+                && unacked.delivery >= first
+            {
+                let consumer = self.consumer_number(unacked);
+                deliveries.push(RepeatedDelivery {
+                    consumer,
+                    seq,
+                    unacked,
+                });
+            }
+        }
+        deliveries.sort_unstable_by_key(|delivery| (delivery.consumer, delivery.unacked.delivery));
+        deliveries
     }
 }
 
-/// A delivery to repeat: the numbers of the consumer (0 for basic.get), the delivery and the
-/// message.
-type Repeated<'a> = (u32, u64, u64, &'a Unacked);
-
-/// Cuts `deliveries` down to about `bytes_max`. Keeps the oldest messages, so that no consumer
-/// starves, and always keeps the replies to basic.get. `deliveries` must be sorted by consumer and
-/// delivery number. Returns whether any were removed.
-fn keep_oldest(deliveries: &mut Vec<Repeated<'_>>, bytes_max: u64) -> bool {
-    let count = deliveries.len();
-    let mut by_age = Vec::with_capacity(count);
-    for of_consumer in deliveries.chunk_by(|one, other| one.0 == other.0) {
+/// Selects deliveries of about `bytes_max` bytes in total. Prefers the oldest messages, so that no
+/// consumer starves, and always keeps the replies to basic.get. `deliveries` must be sorted by
+/// consumer and delivery number.
+fn keep_oldest<'a>(
+    deliveries: &[RepeatedDelivery<'a>],
+    bytes_max: u64,
+) -> Vec<RepeatedDelivery<'a>> {
+    let mut by_age = Vec::with_capacity(deliveries.len());
+    for of_consumer in deliveries.chunk_by(|one, other| one.consumer == other.consumer) {
         // A consumer's deliveries stay in order, so a requeued message counts as no older than
         // those before it.
-        let mut newest = 0;
-        for repeated @ (_, _, message, _) in of_consumer {
-            newest = newest.max(*message);
-            by_age.push((newest, *repeated));
+        let mut newest_seq = 0;
+        for delivery in of_consumer {
+            newest_seq = newest_seq.max(delivery.seq);
+            by_age.push((newest_seq, *delivery));
         }
     }
-    by_age.sort_by_key(|(newest, _)| *newest);
-    deliveries.clear();
+    by_age.sort_by_key(|(newest_seq, _)| *newest_seq);
+
+    let mut kept = Vec::new();
     let mut bytes = 0;
-    for (_, repeated @ (consumer, _, _, unacked)) in by_age {
-        if consumer == 0 {
-            deliveries.push(repeated);
+    for (_, delivery) in by_age {
+        let is_get = delivery.consumer == 0;
+        if is_get {
+            kept.push(delivery);
         } else if bytes < bytes_max {
-            bytes += u64::from(unacked.log_ref.len);
-            deliveries.push(repeated);
+            bytes += u64::from(delivery.unacked.log_ref.len);
+            kept.push(delivery);
         }
     }
-    deliveries.len() < count
+    kept
 }

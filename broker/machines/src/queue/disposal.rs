@@ -9,7 +9,7 @@ pub(super) fn dispose(records: usize, collection: impl Send + 'static) {
     if records >= RECORDS_MIN {
         // If no thread can be started, the collection is dropped here.
         let thread = std::thread::Builder::new().name("disposal".into());
-        drop(thread.spawn(move || drop(collection)));
+        let _detached = thread.spawn(move || drop(collection));
     }
 }
 

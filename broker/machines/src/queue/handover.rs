@@ -13,9 +13,9 @@
 //! ```
 //!
 //! Until the handover ends, no message is delivered, expires or is dropped for a length limit.
-//! Publishes and settlements go on. What has no receipt then stays in its place, and counts as no
-//! failed delivery. It is marked as redelivered if a session has ended or not answered, since that
-//! one may have got it.
+//! Publishes and settlements go on. A leased message that has no receipt at the end stays in its
+//! place, without a failed delivery. It is marked as redelivered if a session has ended or not
+//! answered, since that session may have got it.
 //!
 //! A session that has not answered gets nothing until it does. Its late receipts only advance its
 //! delivery numbers.
@@ -34,7 +34,6 @@ use std::ops::Range;
 use warren_proto::queue;
 use warren_proto::record::{Exit, SessionId};
 
-use super::message_groups::MessageGroups;
 use super::ready::Message;
 use super::{QueueMachine, Unacked};
 use crate::base::{Effect, Leaving, LogRef, Rules as _};
@@ -43,6 +42,7 @@ use crate::base::{Effect, Leaving, LogRef, Rules as _};
 /// mark as redelivered that nobody has got.
 pub(super) const LEASE_MAX: u32 = 8_192;
 
+/// The state of a handover in progress.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(super) struct Handover {
     /// The sessions that have neither answered nor ended.
@@ -73,8 +73,8 @@ impl QueueMachine {
         Some(self.handover.as_ref()?.awaited.iter().copied())
     }
 
-    /// Changes the lease. There is none during a handover, so that another change of leader need
-    /// not start a second one.
+    /// Changes the lease, unless a handover is in progress. There is no lease during a handover, so
+    /// that another change of leader need not start a second one.
     pub(super) fn set_lease(&mut self, lease: queue::Lease) {
         if self.handover.is_none() {
             self.lease = queue::Lease {
@@ -93,47 +93,61 @@ impl QueueMachine {
         } else {
             Vec::new()
         };
-        if skipped.is_empty() && (lease.messages == 0 || self.ready.is_empty()) {
+        let has_leased_messages = lease.messages > 0 && !self.ready.is_empty();
+        if skipped.is_empty() && !has_leased_messages {
             return;
         }
-        let mut handover = Handover {
-            skipped,
-            ..Handover::default()
-        };
-        for slot in self.base.session_slots.values() {
-            if self.receivers[*slot].is_receiver {
-                self.receivers[*slot].unfenced_term = self.base.term;
-                handover.awaited.insert(self.base.sessions[*slot].id);
+
+        let mut awaited = BTreeSet::new();
+        for (&session, &slot) in &self.base.session_slots {
+            if self.receivers[slot].is_receiver {
+                self.receivers[slot].unfenced_term = self.base.term;
+                awaited.insert(session);
             }
         }
-        if handover.awaited.is_empty() {
+        if awaited.is_empty() {
             return;
         }
-        // The leased messages are taken and put back, because only a message that was taken can be
-        // requeued later.
-        let leased: Vec<_> = (0..lease.messages)
-            .map_while(|_| self.take_ungrouped())
-            .collect();
-        let members = self
-            .message_groups()
-            .into_iter()
-            .flat_map(MessageGroups::independent);
-        handover.leased.extend(
-            members
-                .take(lease.messages as usize - leased.len())
-                .map(|seq| (seq, false)),
-        );
-        for (seq, message) in leased {
-            self.ready.requeue(seq, message);
-            handover.leased.insert(seq, false);
-        }
+
         assert!(
             self.handover.is_none(),
             "there is no lease during a handover, so no second one begins"
         );
+        let handover = Handover {
+            awaited,
+            leased: self.find_leased(lease.messages as usize),
+            skipped,
+            ..Handover::default()
+        };
         self.base.consumers.suspend_all();
         self.handover = Some(Box::new(handover));
         self.announce_handover(out);
+    }
+
+    /// Finds the first `count` messages that a leader could have delivered early. Returns them in
+    /// the form of [`Handover::leased`], without receipts.
+    fn find_leased(&mut self, count: usize) -> BTreeMap<u64, bool> {
+        // The messages are taken and put back, because only a message that was taken can be
+        // requeued later.
+        let mut ungrouped = Vec::new();
+        while ungrouped.len() < count {
+            let Some(message) = self.take_ungrouped() else {
+                break;
+            };
+            ungrouped.push(message);
+        }
+
+        let mut leased = BTreeMap::new();
+        if let Some(groups) = self.message_groups() {
+            for seq in groups.independent().take(count - ungrouped.len()) {
+                leased.insert(seq, false);
+            }
+        }
+        for (seq, message) in ungrouped {
+            self.ready.requeue(seq, message);
+            leased.insert(seq, false);
+        }
+        leased
     }
 
     /// Tells the sessions that the handover waits for, if there is one, that they have to answer.
@@ -143,75 +157,65 @@ impl QueueMachine {
         }
     }
 
-    /// Records the deliveries with a receipt that the log does not have. Without a change of
-    /// leader, it has them all.
+    /// Records the early deliveries that a session has received and the log does not have. That is
+    /// only needed until the session has answered a handover: otherwise the log has them all.
     pub(super) fn accept_receipts(&mut self, slot: u32, receipts: &[queue::EarlyReceipt]) {
         if self.receivers[slot].unfenced_term == 0 {
             return;
         }
         for receipt in receipts {
             for nth in 0..u64::from(receipt.len) {
-                self.accept_receipt(
-                    slot,
-                    receipt,
-                    receipt.delivery.saturating_add(nth),
-                    receipt.message.saturating_add(nth),
-                );
+                self.accept_receipt(slot, receipt, nth);
             }
         }
     }
 
-    fn accept_receipt(
-        &mut self,
-        slot: u32,
-        receipt: &queue::EarlyReceipt,
-        delivery: u64,
-        seq: u64,
-    ) {
-        let consumer = self.base.sessions[slot]
-            .consumers
-            .get(&receipt.consumer)
-            .copied();
-        if let Some(consumer) = consumer {
-            let consumer = self.base.consumers.get_mut(consumer);
-            if delivery <= consumer.last_id {
+    /// Records the `nth` of the consecutive deliveries in a receipt, counted from 0.
+    fn accept_receipt(&mut self, slot: u32, receipt: &queue::EarlyReceipt, nth: u64) {
+        let delivery = receipt.delivery.saturating_add(nth);
+        let seq = receipt.message.saturating_add(nth);
+        let consumer_slot = self.base.consumer_slot(slot, receipt.consumer);
+        if let Some(consumer_slot) = consumer_slot {
+            let consumer = self.base.consumers.get_mut(consumer_slot);
+            let is_in_log = delivery <= consumer.last_id;
+            if is_in_log {
                 return;
             }
             consumer.last_id = delivery;
         }
+
         let Some(message) = self.take_leased(seq, receipt.acquired) else {
             return;
         };
-        if let Some(consumer) = consumer {
+        if let Some(consumer_slot) = consumer_slot {
             // The consumer is suspended, so its place in the rotation cannot change.
-            self.base.consumers.get_mut(consumer).unsettled += 1;
-            self.delivered_to_consumer(seq, Unacked::new(message, slot, consumer, delivery));
+            self.base.consumers.get_mut(consumer_slot).unsettled += 1;
+            let unacked = Unacked::new(message, slot, consumer_slot, delivery);
+            self.record_consumer_delivery(seq, unacked);
         } else {
             // If the consumer was cancelled before the delivery arrived, its session holds the
             // message as if it had got it with a basic.get that has no sequence number.
             let get_seq = if receipt.consumer == 0 { delivery } else { 0 };
-            self.delivered_to_get(
-                seq,
-                Unacked::new(message, slot, Unacked::GET, get_seq),
-                receipt.is_settled,
-            );
+            let unacked = Unacked::new(message, slot, Unacked::GET, get_seq);
+            self.record_get_delivery(seq, unacked, receipt.is_settled);
         }
     }
 
-    /// Takes a leased message from the ready ones, unless the receipt is for an earlier delivery of
-    /// it. Returns an orphan if the publish is lost.
+    /// Takes the leased message that a receipt names from the ready ones. Returns an orphan if the
+    /// message's publish is lost. Returns `None` if the message is not leased, or if `acquired`
+    /// shows that the receipt is for an earlier delivery of it.
     fn take_leased(&mut self, seq: u64, acquired: u32) -> Option<Message> {
         let handover = self.handover.as_mut()?;
-        if handover
+        let is_skipped = handover
             .skipped
             .iter()
-            .any(|numbers| numbers.contains(&seq))
-            && self.unacked.get(seq).is_none()
-        {
+            .any(|numbers| numbers.contains(&seq));
+        if is_skipped && self.unacked.get(seq).is_none() {
             handover.is_in_doubt = true;
             self.base.totals.published += 1;
             return Some(Message::default());
         }
+
         let has_receipt = handover.leased.get_mut(&seq)?;
         if *has_receipt || self.ready.get(seq)?.acquired != acquired {
             return None;
@@ -220,35 +224,36 @@ impl QueueMachine {
         self.ready.remove(seq)
     }
 
-    /// Adds the message of a publish that may have reached the leaders from `term` on, and returns
-    /// its number.
+    /// Adds a message that its session has sent again, and returns its number. The leaders from
+    /// `term` on may have got the first publish, and delivered the message speculatively.
     pub(super) fn push_resent(&mut self, log_ref: LogRef, priority: Option<u8>, term: u64) -> u64 {
-        let handover = self
-            .handover
-            .as_mut()
-            .filter(|handover| !handover.skipped.is_empty() && term < self.base.term);
-        // The end of the handover decides, unless it would remove the message for an earlier purge.
-        let is_marked = term < self.doubted_term
-            || handover.as_ref().is_some_and(|handover| handover.is_purged);
-        if !is_marked && handover.is_none() {
+        let current_term = self.base.term;
+        // A handover after a speculating leader finds out whether a consumer has got the message.
+        let handover = match &mut self.handover {
+            Some(handover) if !handover.skipped.is_empty() && term < current_term => Some(handover),
+            _ => None,
+        };
+        // The end of that handover decides whether the message is marked as redelivered, unless it
+        // would remove the message for an earlier purge.
+        let is_purged = handover.as_ref().is_some_and(|handover| handover.is_purged);
+        let is_redelivered = term < self.doubted_term || is_purged;
+        if !is_redelivered && handover.is_none() {
             return self.ready.push(log_ref, priority);
         }
-        let seq = self.ready.skip(log_ref, priority);
-        self.ready.requeue(
-            seq,
-            Message {
-                log_ref,
-                acquired: is_marked.into(),
-                failed: 0,
-            },
-        );
-        if let Some(handover) = handover.filter(|_| !is_marked) {
+
+        let seq = self.ready.reserve_number(log_ref, priority);
+        let mut message = Message::new(log_ref);
+        if is_redelivered {
+            message.acquired = 1;
+        } else if let Some(handover) = handover {
             handover.leased.insert(seq, false);
         }
+        self.ready.requeue(seq, message);
         seq
     }
 
-    /// Handles a session's answer to the handover that began in `term`.
+    /// Handles a session's answer to the handover that began in `term`: the session has sent all
+    /// its receipts, and its consumers may get messages again.
     pub(super) fn accept_fence(&mut self, slot: u32, term: u64) {
         if self.receivers[slot].unfenced_term != term {
             return;
@@ -268,55 +273,65 @@ impl QueueMachine {
         let Some(handover) = self.handover.take() else {
             return;
         };
-        let is_unknown = handover.is_in_doubt || !handover.awaited.is_empty();
-        if is_unknown && !handover.skipped.is_empty() {
+        let may_lack_receipts = handover.is_in_doubt || !handover.awaited.is_empty();
+        if may_lack_receipts && !handover.skipped.is_empty() {
             self.doubted_term = self.base.term;
         }
+
         // The priority of the nearest later message with a receipt.
-        let mut overtaken = None;
+        let mut overtaken_priority = None;
         for (&seq, &has_receipt) in handover.leased.iter().rev() {
-            let priority = Some(self.ready.priority(seq));
+            let priority = self.ready.priority(seq);
             if has_receipt {
-                overtaken = priority;
-            } else if let Some(mut message) = self.ready.remove(seq) {
-                if handover.is_purged {
-                    self.attribute_index.remove_ready(seq);
-                    self.base
-                        .exits()
-                        .remove(Leaving::One(message.log_ref), Exit::Purged);
-                    continue;
-                }
-                // A message is also marked if a later one has overtaken it: first deliveries are
-                // always in order. Each leased member is the first of its message group.
-                let is_member = self
-                    .message_groups()
-                    .is_some_and(|groups| groups.contains(seq));
-                if is_unknown || (overtaken == priority && !is_member) {
-                    message.acquired = message.acquired.max(1);
-                }
-                self.ready.requeue(seq, message);
+                overtaken_priority = Some(priority);
+                continue;
             }
+            let Some(mut message) = self.ready.remove(seq) else {
+                continue;
+            };
+            if handover.is_purged {
+                self.attribute_index.remove_ready(seq);
+                self.base
+                    .exits()
+                    .remove(Leaving::One(message.log_ref), Exit::Purged);
+                continue;
+            }
+
+            // A message is also marked as redelivered if a later one has overtaken it, because
+            // first deliveries are always in order. A leased member of a message group is the first
+            // of its group, so nothing can have overtaken it.
+            let is_member = self
+                .message_groups()
+                .is_some_and(|groups| groups.contains(seq));
+            let is_overtaken = overtaken_priority == Some(priority) && !is_member;
+            if may_lack_receipts || is_overtaken {
+                message.acquired = message.acquired.max(1);
+            }
+            self.ready.requeue(seq, message);
         }
+
         self.expire();
         self.deliver_ready(out);
         self.enforce_limits();
     }
 
-    /// Takes the leased messages without a receipt from the ready ones: a purge must spare them, as
-    /// a client may hold them. Also returns how many of them the purge reports as removed.
-    pub(super) fn take_leased_for_purge(&mut self) -> (Vec<(u64, Message)>, u64) {
+    /// Marks the handover as purged, if there is one, and takes its leased messages without a
+    /// receipt from the ready ones. A purge must spare these, because a client may hold them.
+    pub(super) fn take_leased_for_purge(&mut self) -> Vec<(u64, Message)> {
         let Some(handover) = &mut self.handover else {
-            return (Vec::new(), 0);
+            return Vec::new();
         };
-        let unheld = handover
-            .leased
-            .iter()
-            .filter(|(_, has_receipt)| !**has_receipt);
-        let leased: Vec<_> = unheld
-            .filter_map(|(seq, _)| Some((*seq, self.ready.remove(*seq)?)))
-            .collect();
-        let was_purged = std::mem::replace(&mut handover.is_purged, true);
-        let count = if was_purged { 0 } else { leased.len() as u64 };
-        (leased, count)
+        handover.is_purged = true;
+
+        let mut spared = Vec::new();
+        for (&seq, &has_receipt) in &handover.leased {
+            if has_receipt {
+                continue;
+            }
+            if let Some(message) = self.ready.remove(seq) {
+                spared.push((seq, message));
+            }
+        }
+        spared
     }
 }

@@ -8,62 +8,74 @@
 //! The *members*, which are the messages in message groups, are all numbered as if they had the
 //! default priority. So their numbers are in the order of their arrival. Messages from before the
 //! queue had message groups are no members, and leave first. A change of `x-message-group-by`
-//! begins a *keying*, and older keyings leave first too.
+//! begins a new *keying*: a generation of keys. The messages of older keyings leave first too.
 //!
 //! This is only an index: the queue keeps the messages, and says when one changes its state.
 
+mod listing;
+
 use std::cmp::Reverse;
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};
 
 use serde::{Deserialize, Serialize};
 use warren_proto::record::Exit;
 
+pub use self::listing::{ListedMessageGroup, MessageGroupList};
+use super::QueueMachine;
 use super::ready::Message;
-use super::{QueueMachine, Unacked};
 use crate::base::block_map::BlockMap;
 use crate::base::slab::Slab;
 use crate::base::snapshot::{Error, Reader, Writer, ensure};
 use crate::base::{Grouping, Leaving, TREE_ENTRY};
 
+/// The name of the message groups in errors about a snapshot.
+const SNAPSHOT_PART: &str = "message groups";
+
 /// A queue's message groups. Their slots differ between replicas, so no order may depend on them.
 #[derive(Clone, Debug)]
 pub(super) struct MessageGroups {
     settings: Grouping,
-    /// The keying of the messages that arrive now.
+    /// The keying of the messages that arrive now, counted from 0.
     keying: u32,
-    /// None is empty.
+    /// The message groups by slot. None is empty.
     groups: Slab<MessageGroup>,
-    /// The hash of each key, with its slot.
+    /// `(hash of the key, slot)` of each message group.
     by_key: BTreeSet<(u32, u32)>,
+    /// The total length of the keys, in bytes.
     key_bytes: usize,
-    /// By message number.
+    /// The members by message number.
     members: BlockMap<Member>,
-    /// The ready members other than the first of each message group, as slot and message number.
-    later: BTreeSet<(u32, u64)>,
+    /// `(slot, message number)` of each ready member other than the first of its message group.
+    later_ready: BTreeSet<(u32, u64)>,
+    /// The number of ready members.
     ready_len: usize,
-    /// The first message group of each ring.
+    /// The slot of the first message group of each ring.
     rings: BTreeMap<Rank, u32>,
 }
 
+/// The messages of one keying that have the same key.
 #[derive(Clone, Debug, Default)]
 struct MessageGroup {
-    /// Empty for the messages without a key, which have no limit.
+    /// Empty for the messages without a key, whose concurrency is not limited.
     key: Box<str>,
     keying: u32,
+    /// The number of ready members.
     ready: u32,
-    /// Members that are delivered, or wait for a delayed retry.
+    /// The number of members that are delivered, or wait for a delayed retry.
     unsettled: u32,
-    /// The number and the priority of the first ready member, if there is one.
+    /// The message number of the first ready member, if there is one.
     first: u64,
+    /// The priority of the first ready member, if there is one.
     priority: u8,
-    /// Its neighbours in its ring, while it is eligible.
+    /// The slot of the previous message group in the ring, while this one is eligible.
     previous: u32,
+    /// The slot of the next message group in the ring, while this one is eligible.
     next: u32,
 }
 
-/// The lowest is the best.
+/// Decides which eligible message group is served first: the one with the lowest rank. That is the
+/// oldest keying, then the highest priority, then the fewest unsettled messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     keying: u32,
@@ -71,17 +83,40 @@ struct Rank {
     unsettled: u32,
 }
 
+/// A message in a message group.
 #[derive(Clone, Copy, Debug, Default)]
 struct Member {
+    /// The slot of the message group.
     slot: u32,
-    /// When it arrived, in seconds since 1970.
+    /// When the message arrived, in seconds since 1970.
     arrived_s: u32,
     priority: u8,
 }
 
-/// The hash is only used to find a key, so it may differ between builds. A tenant would need
-/// billions of attempts for each key that collides with another.
-fn hash(key: &str) -> u32 {
+/// The state of a message, as far as its message group cares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MemberState {
+    Ready,
+    /// Delivered and not settled, or waiting for a delayed retry.
+    Unsettled,
+}
+
+/// A member as a snapshot stores it. The order of the fields is part of the format.
+#[derive(Serialize, Deserialize)]
+struct StoredMember<'a> {
+    seq: u64,
+    arrived_s: u32,
+    priority: u8,
+    /// The position of the message group in the snapshot, which is its slot once it is restored.
+    group: u32,
+    /// The key and the keying of the message group, if this is its first member.
+    #[serde(borrow)]
+    new_group: Option<(&'a str, u32)>,
+}
+
+/// Hashes a key. The hash is only used to find the key, so it may differ between builds. A tenant
+/// would need billions of attempts for each key that collides with another.
+fn hash_key(key: &str) -> u32 {
     let mut hasher = DefaultHasher::new();
     hasher.write(key.as_bytes());
     hasher.finish() as u32
@@ -96,20 +131,23 @@ impl MessageGroups {
             by_key: BTreeSet::new(),
             key_bytes: 0,
             members: BlockMap::new(),
-            later: BTreeSet::new(),
+            later_ready: BTreeSet::new(),
             ready_len: 0,
             rings: BTreeMap::new(),
         }
     }
 
+    /// The number of message groups.
     pub(super) fn len(&self) -> usize {
         self.groups.len()
     }
 
+    /// The number of messages in all message groups.
     pub(super) fn members_len(&self) -> usize {
         self.members.len()
     }
 
+    /// Whether the message with this number is in a message group.
     pub(super) fn contains(&self, seq: u64) -> bool {
         self.members.get(seq).is_some()
     }
@@ -121,95 +159,97 @@ impl MessageGroups {
 
     /// Approximate memory use in bytes.
     pub(super) fn memory(&self) -> usize {
-        const ALLOCATION: usize = 8;
+        const KEY_ALLOCATION_BYTES: usize = 8;
         self.groups.end() * size_of::<MessageGroup>()
-            + self.groups.len() * (ALLOCATION + TREE_ENTRY)
+            + self.groups.len() * (KEY_ALLOCATION_BYTES + TREE_ENTRY)
             + self.key_bytes
             + self.members.memory()
-            + self.later.len() * (size_of::<(u32, u64)>() + TREE_ENTRY)
+            + self.later_ready.len() * (size_of::<(u32, u64)>() + TREE_ENTRY)
     }
 
-    /// Adds a message that has arrived, with the highest number so far.
+    /// Adds a message that has just arrived. Its number `seq` must be the highest so far.
     pub(super) fn add(
         &mut self,
         seq: u64,
         key: Box<str>,
         priority: u8,
         now_ms: u64,
-        is_ready: bool,
+        state: MemberState,
     ) {
-        let slot = self
-            .find(&key, self.keying)
-            .unwrap_or_else(|| self.insert(key, self.keying));
-        let arrived_s = u32::try_from(now_ms / 1_000).unwrap_or(u32::MAX);
-        self.change(slot, |groups| {
-            groups.add_member(
-                seq,
-                Member {
-                    slot,
-                    arrived_s,
-                    priority,
-                },
-                is_ready,
-            )
-        });
+        let slot = match self.find_group(&key, self.keying) {
+            Some(slot) => slot,
+            None => self.insert_group(key, self.keying),
+        };
+        let member = Member {
+            slot,
+            arrived_s: u32::try_from(now_ms / 1_000).unwrap_or(u32::MAX),
+            priority,
+        };
+        let old_rank = self.rank(slot);
+        self.add_member(seq, member, state);
+        self.update_ring(slot, old_rank);
     }
 
-    /// An unsettled message becomes ready again.
+    /// Records that an unsettled message is ready again. Ignores a message that is no member.
     pub(super) fn mark_ready(&mut self, seq: u64) {
         let Some(&member) = self.members.get(seq) else {
             return;
         };
-        self.change(member.slot, |groups| {
-            groups.groups[member.slot].unsettled -= 1;
-            groups.add_ready(seq, member);
-        });
+        let old_rank = self.rank(member.slot);
+        self.groups[member.slot].unsettled -= 1;
+        self.add_ready(seq, member);
+        self.update_ring(member.slot, old_rank);
     }
 
-    /// A ready message is delivered.
+    /// Records that a ready message is delivered. Ignores a message that is no member.
     pub(super) fn mark_unsettled(&mut self, seq: u64) {
         let Some(&Member { slot, .. }) = self.members.get(seq) else {
             return;
         };
-        self.change(slot, |groups| {
-            groups.groups[slot].unsettled += 1;
-            groups.remove_ready(seq, slot);
-        });
+        let old_rank = self.rank(slot);
+        self.groups[slot].unsettled += 1;
+        self.remove_ready(seq, slot);
+        self.update_ring(slot, old_rank);
     }
 
-    /// A message leaves the queue.
-    pub(super) fn remove(&mut self, seq: u64, is_ready: bool) {
+    /// Removes a message that leaves the queue from the given state, and its message group if that
+    /// is empty then. Ignores a message that is no member.
+    pub(super) fn remove(&mut self, seq: u64, state: MemberState) {
         let Some(Member { slot, .. }) = self.members.remove(seq) else {
             return;
         };
-        self.change(slot, |groups| match is_ready {
-            true => groups.remove_ready(seq, slot),
-            false => groups.groups[slot].unsettled -= 1,
-        });
-        if let MessageGroup {
-            ready: 0,
-            unsettled: 0,
-            ..
-        } = self.groups[slot]
-        {
+        let old_rank = self.rank(slot);
+        match state {
+            MemberState::Ready => self.remove_ready(seq, slot),
+            MemberState::Unsettled => self.groups[slot].unsettled -= 1,
+        }
+        self.update_ring(slot, old_rank);
+
+        let group = &self.groups[slot];
+        if group.ready == 0 && group.unsettled == 0 {
             let key = self.groups.remove(slot).key;
-            self.by_key.remove(&(hash(&key), slot));
+            let was_indexed = self.by_key.remove(&(hash_key(&key), slot));
+            assert!(was_indexed, "each message group can be found by its key");
             self.key_bytes -= key.len();
         }
     }
 
-    /// A copy with only these messages, all of them unsettled.
-    pub(super) fn only(&self, kept: impl Iterator<Item = u64>) -> Self {
+    /// Returns a copy that has only the messages with these numbers, all of them unsettled.
+    pub(super) fn copy_only(&self, kept: &[u64]) -> Self {
         let mut copy = Self {
             keying: self.keying,
             ..Self::new(self.settings.clone())
         };
-        for (seq, member) in kept.filter_map(|seq| Some((seq, *self.members.get(seq)?))) {
-            let MessageGroup { key, keying, .. } = &self.groups[member.slot];
-            let slot = copy
-                .find(key, *keying)
-                .unwrap_or_else(|| copy.insert(key.clone(), *keying));
-            copy.add_member(seq, Member { slot, ..member }, false);
+        for &seq in kept {
+            let Some(&member) = self.members.get(seq) else {
+                continue;
+            };
+            let group = &self.groups[member.slot];
+            let slot = match copy.find_group(&group.key, group.keying) {
+                Some(slot) => slot,
+                None => copy.insert_group(group.key.clone(), group.keying),
+            };
+            copy.add_member(seq, Member { slot, ..member }, MemberState::Unsettled);
         }
         copy
     }
@@ -217,33 +257,38 @@ impl MessageGroups {
     /// Changes the settings. Message groups that become eligible join their rings in the order of
     /// their first messages.
     pub(super) fn configure(&mut self, settings: Grouping) {
-        self.keying += u32::from(settings.by != self.settings.by);
+        if settings.by != self.settings.by {
+            self.keying += 1;
+        }
         if settings.concurrency == self.settings.concurrency {
             self.settings = settings;
             return;
         }
-        let held_up = self
-            .groups
-            .iter()
-            .filter(|(slot, group)| group.ready > 0 && self.rank(*slot).is_none());
-        let held_up = BTreeMap::from_iter(held_up.map(|(slot, group)| (group.first, slot)));
-        let order = Vec::from_iter(self.eligible().chain(held_up.into_values()));
+
+        // Rebuild the rings. The message groups that are eligible now keep their order.
+        let mut held_up = BTreeMap::new();
+        for (slot, group) in self.groups.iter() {
+            if group.ready > 0 && self.rank(slot).is_none() {
+                held_up.insert(group.first, slot);
+            }
+        }
+        let order: Vec<u32> = self.eligible().chain(held_up.into_values()).collect();
         self.settings = settings;
         self.rings = BTreeMap::new();
-        order.into_iter().for_each(|slot| self.join_ring(slot));
+        for slot in order {
+            self.join_ring(slot);
+        }
     }
 
     /// Whether a message's delivery depends on no settlement: it is no member, or the first of an
     /// *idle* message group, which has no unsettled message.
     pub(super) fn is_independent(&self, seq: u64) -> bool {
-        self.members
-            .get(seq)
-            .map(|member| &self.groups[member.slot])
-            .is_none_or(|group| group.unsettled == 0 && group.first == seq)
+        let group = self.group_of(seq);
+        group.is_none_or(|group| group.unsettled == 0 && group.first == seq)
     }
 
-    /// The first messages of the idle message groups, the best first. Only a message that is taken
-    /// from one of them changes their order.
+    /// The numbers of the first messages of the message groups without an unsettled message, the
+    /// best ranked first. Their order changes only if a message is taken from one of them.
     pub(super) fn independent(&self) -> impl Iterator<Item = u64> {
         let rings = self.rings.iter().filter(|(rank, _)| rank.unsettled == 0);
         rings
@@ -251,39 +296,50 @@ impl MessageGroups {
             .map(|slot| self.groups[slot].first)
     }
 
-    /// The member to deliver next. `oldest` is the number of the first ready member.
-    fn next(&self, oldest: impl FnOnce() -> Option<u64>) -> Option<u64> {
-        let (rank, slot) = self.rings.first_key_value()?;
-        (rank.keying == 0 || self.keying_of(oldest()?) == Some(rank.keying))
-            .then(|| self.groups[*slot].first)
+    /// The number of the member to deliver next; `None` if all ready members are held up.
+    /// `oldest_ready` returns the number of the oldest ready member.
+    fn next_member(&self, oldest_ready: impl FnOnce() -> Option<u64>) -> Option<u64> {
+        let (rank, &slot) = self.rings.first_key_value()?;
+        // A keying waits until the older ones have no ready message, even one that is held up.
+        if rank.keying > 0 {
+            let oldest = self.group_of(oldest_ready()?)?;
+            if oldest.keying != rank.keying {
+                return None;
+            }
+        }
+        Some(self.groups[slot].first)
     }
 
-    fn keying_of(&self, seq: u64) -> Option<u32> {
-        Some(self.groups[self.members.get(seq)?.slot].keying)
+    /// The message group of the message with this number; `None` if the message is no member.
+    fn group_of(&self, seq: u64) -> Option<&MessageGroup> {
+        let member = self.members.get(seq)?;
+        Some(&self.groups[member.slot])
     }
 
+    /// Whether the concurrency limit allows another delivery from this message group.
     fn is_below_limit(&self, group: &MessageGroup) -> bool {
-        self.settings.concurrency == 0
-            || group.unsettled < self.settings.concurrency
-            || group.key.is_empty()
+        let is_unlimited = self.settings.concurrency == 0 || group.key.is_empty();
+        is_unlimited || group.unsettled < self.settings.concurrency
     }
 
     /// The slots of the message groups with this key: one for each keying at most.
-    fn slots_of(&self, key: &str) -> impl Iterator<Item = u32> {
-        let hash = hash(key);
+    fn slots_with_key(&self, key: &str) -> impl Iterator<Item = u32> {
+        let hash = hash_key(key);
         self.by_key
             .range((hash, 0)..=(hash, u32::MAX))
             .map(|(_, slot)| *slot)
             .filter(move |slot| *self.groups[*slot].key == *key)
     }
 
-    fn find(&self, key: &str, keying: u32) -> Option<u32> {
-        self.slots_of(key)
+    /// The slot of the message group with this key and keying.
+    fn find_group(&self, key: &str, keying: u32) -> Option<u32> {
+        self.slots_with_key(key)
             .find(|slot| self.groups[*slot].keying == keying)
     }
 
-    fn insert(&mut self, key: Box<str>, keying: u32) -> u32 {
-        let hash = hash(&key);
+    /// Adds a message group without members, and returns its slot.
+    fn insert_group(&mut self, key: Box<str>, keying: u32) -> u32 {
+        let hash = hash_key(&key);
         self.key_bytes += key.len();
         let slot = self.groups.insert(MessageGroup {
             key,
@@ -294,86 +350,81 @@ impl MessageGroups {
         slot
     }
 
-    fn add_member(&mut self, seq: u64, member: Member, is_ready: bool) {
+    /// Adds a member to its message group. Does not update the rings.
+    fn add_member(&mut self, seq: u64, member: Member, state: MemberState) {
         self.members.insert(seq, member);
-        match is_ready {
-            true => self.add_ready(seq, member),
-            false => self.groups[member.slot].unsettled += 1,
+        match state {
+            MemberState::Ready => self.add_ready(seq, member),
+            MemberState::Unsettled => self.groups[member.slot].unsettled += 1,
         }
     }
 
-    fn add_ready(&mut self, seq: u64, Member { slot, priority, .. }: Member) {
-        let group = &mut self.groups[slot];
+    /// Adds a member to the ready ones of its message group. Does not update the rings.
+    fn add_ready(&mut self, seq: u64, member: Member) {
+        let group = &mut self.groups[member.slot];
+        // The lower of the two numbers is the first member; the higher one is a later member.
         if group.ready > 0 {
-            self.later.insert((slot, seq.max(group.first)));
+            self.later_ready.insert((member.slot, seq.max(group.first)));
         }
         if group.ready == 0 || seq < group.first {
             group.first = seq;
-            group.priority = priority;
+            group.priority = member.priority;
         }
         group.ready += 1;
         self.ready_len += 1;
     }
 
+    /// Removes a member from the ready ones of the message group in `slot`. Does not update the
+    /// rings.
     fn remove_ready(&mut self, seq: u64, slot: u32) {
         let group = &mut self.groups[slot];
         group.ready -= 1;
         self.ready_len -= 1;
+
         if seq != group.first {
-            assert!(
-                self.later.remove(&(slot, seq)),
-                "message {seq} was not ready"
-            );
+            let was_ready = self.later_ready.remove(&(slot, seq));
+            assert!(was_ready, "message {seq} was not ready");
         } else if group.ready > 0 {
-            let next = self
-                .later
-                .extract_if((slot, 0)..=(slot, u64::MAX), |_| true)
-                .next();
-            (_, group.first) = next.expect("the message group has counted it");
-            group.priority = self
-                .members
-                .get(group.first)
-                .expect("it is a member")
-                .priority;
+            // The lowest of the later members becomes the first.
+            let of_group = (slot, 0)..=(slot, u64::MAX);
+            let lowest = self.later_ready.extract_if(of_group, |_| true).next();
+            let (_, first) = lowest.expect("the message group has counted it");
+            group.first = first;
+            group.priority = self.members.get(first).expect("it is a member").priority;
         }
     }
 
     /// The numbers of a message group's ready members, ascending.
-    fn ready_of(&self, slot: u32) -> impl Iterator<Item = u64> {
+    fn ready_members(&self, slot: u32) -> impl Iterator<Item = u64> {
         let group = &self.groups[slot];
-        let later = self.later.range((slot, 0)..=(slot, u64::MAX));
-        (group.ready > 0)
-            .then_some(group.first)
-            .into_iter()
-            .chain(later.map(|(_, seq)| *seq))
+        let first = (group.ready > 0).then_some(group.first);
+        let later = self.later_ready.range((slot, 0)..=(slot, u64::MAX));
+        first.into_iter().chain(later.map(|(_, seq)| *seq))
     }
 
-    /// `None` if the message group is not eligible.
+    /// The rank of the message group in `slot`; `None` if it is not eligible.
     fn rank(&self, slot: u32) -> Option<Rank> {
-        let group @ &MessageGroup {
-            keying,
-            priority,
-            unsettled,
-            ready,
-            ..
-        } = &self.groups[slot];
-        (ready > 0 && self.is_below_limit(group)).then_some(Rank {
-            keying,
-            priority: Reverse(priority),
-            unsettled,
+        let group = &self.groups[slot];
+        if group.ready == 0 || !self.is_below_limit(group) {
+            return None;
+        }
+        Some(Rank {
+            keying: group.keying,
+            priority: Reverse(group.priority),
+            unsettled: group.unsettled,
         })
     }
 
-    /// Changes a message group. It keeps its turn if it keeps its rank.
-    fn change(&mut self, slot: u32, change: impl FnOnce(&mut Self)) {
-        let before = self.rank(slot);
-        change(self);
-        if self.rank(slot) != before {
-            before
-                .into_iter()
-                .for_each(|rank| self.leave_ring(slot, rank));
-            self.join_ring(slot);
+    /// Moves a message group that has changed to the end of its new ring. If it still has
+    /// `old_rank`, it keeps its position.
+    fn update_ring(&mut self, slot: u32, old_rank: Option<Rank>) {
+        if self.rank(slot) == old_rank {
+            return;
         }
+        if let Some(old_rank) = old_rank {
+            self.leave_ring(slot, old_rank);
+        }
+        self.join_ring(slot);
     }
 
     /// Puts a message group at the end of its ring, if it is eligible.
@@ -389,221 +440,223 @@ impl MessageGroups {
         self.link(slot, first);
     }
 
+    /// Takes a message group out of the ring for `rank`, and removes the ring if it is empty then.
     fn leave_ring(&mut self, slot: u32, rank: Rank) {
         let MessageGroup { previous, next, .. } = self.groups[slot];
         self.link(previous, next);
-        match self.rings.entry(rank) {
-            Entry::Occupied(ring) if next == slot => drop(ring.remove()),
-            Entry::Occupied(mut ring) if *ring.get() == slot => drop(ring.insert(next)),
-            Entry::Occupied(_) => {}
-            Entry::Vacant(_) => unreachable!("an eligible message group is in a ring"),
+
+        let first = self.rings.get_mut(&rank);
+        let first = first.expect("an eligible message group is in a ring");
+        if next == slot {
+            self.rings.remove(&rank);
+        } else if *first == slot {
+            *first = next;
         }
     }
 
-    fn link(&mut self, one: u32, next: u32) {
-        self.groups[one].next = next;
-        self.groups[next].previous = one;
+    /// Makes the message groups in these two slots neighbours in a ring.
+    fn link(&mut self, previous: u32, next: u32) {
+        self.groups[previous].next = next;
+        self.groups[next].previous = previous;
     }
 
+    /// The slots of a ring's message groups, once around from the slot `first`.
     fn ring(&self, first: u32) -> impl Iterator<Item = u32> {
-        std::iter::successors(Some(first), move |slot| {
-            Some(self.groups[*slot].next).filter(|next| *next != first)
+        std::iter::successors(Some(first), move |&slot| {
+            let next = self.groups[slot].next;
+            (next != first).then_some(next)
         })
     }
 
-    /// The eligible message groups, the best first.
+    /// The slots of the eligible message groups, the best ranked first.
     fn eligible(&self) -> impl Iterator<Item = u32> {
         self.rings.values().flat_map(|first| self.ring(*first))
     }
 
-    /// Writes the members, each message group after its first member, and then the turns. A message
-    /// group is named by its position among the others, which is its slot once it is restored.
+    /// Writes the members to a snapshot, and then the order of the eligible message groups.
     pub(super) fn write(&self, out: &mut Writer) {
-        let mut positions = vec![None; self.groups.end()];
-        let mut written = 0..u32::MAX;
         out.put(self.keying);
-        out.list(self.members.iter().map(|(seq, member)| {
-            let group = &self.groups[member.slot];
-            let position = &mut positions[member.slot as usize];
-            let new = position.is_none().then_some((&group.key, group.keying));
-            *position = position.or_else(|| written.next());
-            (
+
+        // The position of each message group in the snapshot, by slot.
+        let mut positions = vec![None; self.groups.end()];
+        let mut next_position = 0;
+        for (seq, member) in self.members.iter() {
+            let slot = member.slot as usize;
+            let mut new_group = None;
+            let position = if let Some(position) = positions[slot] {
+                position
+            } else {
+                let group = &self.groups[member.slot];
+                new_group = Some((&*group.key, group.keying));
+                positions[slot] = Some(next_position);
+                next_position += 1;
+                next_position - 1
+            };
+            // Together with the `None` below, this is the format of `Writer::list`.
+            out.put(Some(StoredMember {
                 seq,
-                member.arrived_s,
-                member.priority,
-                position.unwrap_or_default(),
-                new,
-            )
-        }));
+                arrived_s: member.arrived_s,
+                priority: member.priority,
+                group: position,
+                new_group,
+            }));
+        }
+        out.put(None::<StoredMember<'_>>);
+
         out.list(self.eligible().filter_map(|slot| positions[slot as usize]));
     }
 
-    /// `is_ready` says whether a message is ready, and is `None` for a number that no member can
-    /// have.
+    /// Reads what [`MessageGroups::write`] has written. `state_of` returns the state of the message
+    /// with a number, or `None` if no member can have that number.
     pub(super) fn read(
         settings: Grouping,
         input: &mut Reader<'_>,
-        is_ready: impl Fn(u64) -> Option<bool>,
+        state_of: impl Fn(u64) -> Option<MemberState>,
     ) -> Result<Self, Error> {
-        const PART: &str = "message groups";
-        let mut groups = Self {
-            keying: input.take()?,
-            ..Self::new(settings)
-        };
+        let mut groups = Self::new(settings);
+        groups.keying = input.take()?;
+        groups.read_members(input, state_of)?;
+        groups.read_rings(input)?;
+        Ok(groups)
+    }
+
+    /// Reads the members and their message groups. The message numbers must ascend, and the keyings
+    /// must not descend.
+    fn read_members(
+        &mut self,
+        input: &mut Reader<'_>,
+        state_of: impl Fn(u64) -> Option<MemberState>,
+    ) -> Result<(), Error> {
         let mut last_seq = 0;
         let mut last_keying = 0;
-        while let Some((seq, arrived_s, priority, slot, new)) =
-            input.item::<(_, _, _, _, Option<(&str, _)>)>()?
-        {
-            if let Some((key, keying)) = new {
-                ensure(
-                    groups.find(key, keying).is_none() && groups.insert(key.into(), keying) == slot,
-                    PART,
-                )?;
+        while let Some(stored) = input.item::<StoredMember<'_>>()? {
+            if let Some((key, keying)) = stored.new_group {
+                ensure(self.find_group(key, keying).is_none(), SNAPSHOT_PART)?;
+                let slot = self.insert_group(key.into(), keying);
+                ensure(slot == stored.group, SNAPSHOT_PART)?;
             }
-            let keying = groups.groups.get(slot).ok_or(Error::Invalid(PART))?.keying;
-            ensure(
-                seq > last_seq && (last_keying..=groups.keying).contains(&keying),
-                PART,
-            )?;
-            groups.add_member(
-                seq,
-                Member {
-                    slot,
-                    arrived_s,
-                    priority,
-                },
-                is_ready(seq).ok_or(Error::Invalid(PART))?,
-            );
-            last_seq = seq;
+            let group = self.groups.get(stored.group);
+            let keying = group.ok_or(Error::Invalid(SNAPSHOT_PART))?.keying;
+            ensure(stored.seq > last_seq, SNAPSHOT_PART)?;
+            ensure((last_keying..=self.keying).contains(&keying), SNAPSHOT_PART)?;
+            let state = state_of(stored.seq).ok_or(Error::Invalid(SNAPSHOT_PART))?;
+
+            let member = Member {
+                slot: stored.group,
+                arrived_s: stored.arrived_s,
+                priority: stored.priority,
+            };
+            self.add_member(stored.seq, member, state);
+            last_seq = stored.seq;
             last_keying = keying;
         }
-        let mut is_missing = Vec::from_iter(
-            groups
-                .groups
-                .iter()
-                .map(|(slot, _)| groups.rank(slot).is_some()),
-        );
+        Ok(())
+    }
+
+    /// Reads the order of the eligible message groups. Each must be listed exactly once.
+    fn read_rings(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+        // Whether each message group is eligible and has not been listed yet, by slot.
+        let mut is_expected: Vec<bool> = self
+            .groups
+            .iter()
+            .map(|(slot, _)| self.rank(slot).is_some())
+            .collect();
         while let Some(slot) = input.item::<u32>()? {
-            ensure(
-                is_missing
-                    .get_mut(slot as usize)
-                    .is_some_and(std::mem::take),
-                PART,
-            )?;
-            groups.join_ring(slot);
+            ensure(is_expected.get(slot as usize) == Some(&true), SNAPSHOT_PART)?;
+            is_expected[slot as usize] = false;
+            self.join_ring(slot);
         }
-        ensure(!is_missing.contains(&true), PART).map(|()| groups)
+        ensure(!is_expected.contains(&true), SNAPSHOT_PART)
     }
 }
 
-/// What operators see of a queue's message groups.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct MessageGroupList {
-    /// Whether messages are ready, and all of them wait behind unsettled ones.
-    pub is_held_up: bool,
-    /// The largest first.
-    pub largest: Vec<ListedMessageGroup>,
-}
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ListedMessageGroup {
-    /// Empty for the messages without a key.
-    pub key: String,
-    pub ready: u64,
-    /// Delivered, or waiting for a delayed retry.
-    pub unsettled: u64,
-    /// When its oldest message arrived, in seconds since 1970.
-    pub oldest_s: u64,
-    /// The tag of the consumer that holds the oldest unacked message; empty if that was got with
-    /// basic.get.
-    pub consumer: Option<String>,
-}
-
 impl QueueMachine {
+    /// The queue's message groups; `None` if it has no `x-message-group-by`.
     #[inline]
     pub(super) fn message_groups(&self) -> Option<&MessageGroups> {
         self.attribute_index.message_groups.as_deref()
     }
 
-    /// Whether a ready message may be delivered.
+    /// Whether a message is ready that its message group does not hold up.
     #[inline]
     pub(super) fn has_next(&self) -> bool {
-        self.message_groups()
-            .map_or(!self.ready.is_empty(), |groups| {
-                self.ready.len() > groups.ready_len
-                    || groups.next(|| self.ready.first_sparse()).is_some()
-            })
+        let Some(groups) = self.message_groups() else {
+            return !self.ready.is_empty();
+        };
+        let has_ungrouped = self.ready.len() > groups.ready_len;
+        has_ungrouped || groups.next_member(|| self.ready.first_sparse()).is_some()
     }
 
-    /// Takes the message to deliver next from the ready ones.
+    /// Takes the message to deliver next from the ready ones. Returns it with its number.
     #[inline]
     pub(super) fn take_next(&mut self) -> Option<(u64, Message)> {
-        self.take_ungrouped().or_else(|| {
-            let seq = self.message_groups()?.next(|| self.ready.first_sparse())?;
-            Some((
-                seq,
-                self.ready
-                    .remove(seq)
-                    .expect("the first of a message group is ready"),
-            ))
-        })
+        if let Some(ungrouped) = self.take_ungrouped() {
+            return Some(ungrouped);
+        }
+        let groups = self.message_groups()?;
+        let seq = groups.next_member(|| self.ready.first_sparse())?;
+        let message = self.ready.remove(seq);
+        Some((seq, message.expect("the first of a message group is ready")))
     }
 
-    /// Takes the next of the ready messages that are in no message group.
+    /// Takes the next of the ready messages that are in no message group. Returns it with its
+    /// number.
     #[inline]
     pub(super) fn take_ungrouped(&mut self) -> Option<(u64, Message)> {
-        match self.message_groups() {
-            Some(groups) if self.ready.len() == groups.ready_len => None,
-            Some(groups)
-                if self
-                    .ready
-                    .first_sparse()
-                    .is_some_and(|seq| groups.contains(seq)) =>
-            {
-                self.ready.pop_other()
-            }
-            _ => self.ready.pop(),
+        let Some(groups) = self.message_groups() else {
+            return self.ready.pop();
+        };
+        if self.ready.len() == groups.ready_len {
+            return None;
+        }
+        // Members are numbered with the default priority, after its other messages. If a member is
+        // first there, only the other priorities have messages that are in no message group.
+        let is_member_first = self
+            .ready
+            .first_sparse()
+            .is_some_and(|seq| groups.contains(seq));
+        if is_member_first {
+            self.ready.pop_non_default()
+        } else {
+            self.ready.pop()
         }
     }
 
-    /// Whether a new message would go to a consumer at once. `key` is its key, if the queue has
-    /// message groups.
+    /// Whether a new message would go to a consumer at once. `key` is the message's key if the
+    /// queue has message groups, and the message is known.
     pub(super) fn would_deliver(&self, key: Option<&str>) -> bool {
-        let is_next = match (self.message_groups(), key) {
-            (None, _) => true,
-            (Some(_), None) => self.ready.is_empty(),
-            (Some(groups), Some(key)) => {
-                let oldest = self
-                    .ready
-                    .first_sparse()
-                    .and_then(|seq| groups.keying_of(seq));
-                let own = groups
-                    .find(key, groups.keying)
-                    .map(|slot| &groups.groups[slot]);
-                oldest.is_none_or(|oldest| oldest == groups.keying)
-                    && own.is_none_or(|own| groups.is_below_limit(own))
-            }
+        if !self.base.consumers.any_credit() || self.handover.is_some() {
+            return false;
+        }
+        let Some(groups) = self.message_groups() else {
+            return true;
         };
-        is_next && self.base.consumers.any_credit() && self.handover.is_none()
+        let Some(key) = key else {
+            return self.ready.is_empty();
+        };
+
+        let oldest = self
+            .ready
+            .first_sparse()
+            .and_then(|seq| groups.group_of(seq));
+        let waits_for_older_keying = oldest.is_some_and(|oldest| oldest.keying != groups.keying);
+        let own_slot = groups.find_group(key, groups.keying);
+        let is_below_limit =
+            own_slot.is_none_or(|slot| groups.is_below_limit(&groups.groups[slot]));
+        !waits_for_older_keying && is_below_limit
     }
 
-    /// Removes ready and delayed messages with this key, as many as one entry may. It spares those
-    /// that the previous leader may have delivered.
+    /// Removes ready and delayed messages with this key, as many as one log entry may. Spares those
+    /// that the previous leader may have delivered early.
     pub(super) fn purge_message_group(&mut self, key: &str) {
         self.expire_all();
-        let is_leased = |seq: &u64| {
-            self.handover
-                .as_ref()
-                .is_some_and(|handover| handover.leased.contains_key(seq))
-        };
-        let purged = self
+        let leased = self.handover.as_ref().map(|handover| &handover.leased);
+        let purged: Vec<u64> = self
             .waiting_with(key)
-            .filter(|seq| !is_leased(seq))
-            .take(self.base.config.bounds.expired_max);
-        for seq in Vec::from_iter(purged) {
+            .filter(|seq| !leased.is_some_and(|leased| leased.contains_key(seq)))
+            .take(self.base.config.bounds.expired_max)
+            .collect();
+        for seq in purged {
             let message = self.remove_waiting(seq);
             self.base
                 .exits()
@@ -611,110 +664,23 @@ impl QueueMachine {
         }
     }
 
-    /// The numbers of the ready and the delayed messages with this key.
+    /// The numbers of the messages with this key that no client holds: the ready ones, oldest
+    /// keying first, and then the delayed ones.
     pub(super) fn waiting_with(&self, key: &str) -> impl Iterator<Item = u64> {
         self.message_groups().into_iter().flat_map(move |groups| {
-            let mut slots = Vec::from_iter(groups.slots_of(key));
+            let mut slots: Vec<u32> = groups.slots_with_key(key).collect();
             slots.sort_by_key(|slot| groups.groups[*slot].keying);
+            let ready = slots
+                .into_iter()
+                .flat_map(|slot| groups.ready_members(slot));
+
             let has_key = move |seq: &u64| {
                 groups
-                    .members
-                    .get(*seq)
-                    .is_some_and(|member| *groups.groups[member.slot].key == *key)
+                    .group_of(*seq)
+                    .is_some_and(|group| *group.key == *key)
             };
             let delayed = self.delayed.iter().map(|(seq, _)| seq).filter(has_key);
-            slots
-                .into_iter()
-                .flat_map(|slot| groups.ready_of(slot))
-                .chain(delayed)
+            ready.chain(delayed)
         })
-    }
-
-    /// The `count` message groups with the most messages. Looks at all message groups, and all
-    /// unsettled messages.
-    pub(super) fn list_message_groups(&self, count: usize) -> MessageGroupList {
-        let Some(groups) = self.message_groups() else {
-            return MessageGroupList::default();
-        };
-        let mut largest = BTreeSet::new();
-        for (slot, group) in groups.groups.iter().take_while(|_| count > 0) {
-            let place = (
-                Reverse(u64::from(group.ready) + u64::from(group.unsettled)),
-                group.first,
-                slot,
-            );
-            if largest.len() < count || largest.last().is_some_and(|last| place < *last) {
-                largest.insert(place);
-            }
-            if largest.len() > count {
-                largest.pop_last();
-            }
-        }
-        let arrived_s = |seq| {
-            groups
-                .members
-                .get(seq)
-                .map_or(u64::MAX, |member| member.arrived_s.into())
-        };
-        let mut listed = BTreeMap::from_iter(largest.iter().map(|&(_, _, slot)| {
-            let MessageGroup {
-                ref key,
-                ready,
-                unsettled,
-                first,
-                ..
-            } = groups.groups[slot];
-            let oldest_s = if ready > 0 {
-                arrived_s(first)
-            } else {
-                u64::MAX
-            };
-            let ready = ready.into();
-            let unsettled = unsettled.into();
-            (
-                slot,
-                ListedMessageGroup {
-                    key: key.to_string(),
-                    ready,
-                    unsettled,
-                    oldest_s,
-                    consumer: None,
-                },
-            )
-        }));
-        let unacked = self
-            .unacked
-            .iter()
-            .map(|(seq, unacked)| (seq, Some(unacked.consumer)));
-        for (seq, consumer) in unacked.chain(self.delayed.iter().map(|(seq, _)| (seq, None))) {
-            let Some(group) = groups
-                .members
-                .get(seq)
-                .and_then(|member| listed.get_mut(&member.slot))
-            else {
-                continue;
-            };
-            group.oldest_s = group.oldest_s.min(arrived_s(seq));
-            if group.consumer.is_none() {
-                group.consumer = consumer.map(|slot| self.consumer_tag(slot));
-            }
-        }
-        let largest = largest
-            .iter()
-            .filter_map(|(_, _, slot)| listed.remove(slot))
-            .collect();
-        MessageGroupList {
-            is_held_up: self.is_held_up(),
-            largest,
-        }
-    }
-
-    /// Empty for a basic.get.
-    pub(super) fn consumer_tag(&self, slot: u32) -> String {
-        if slot == Unacked::GET {
-            String::new()
-        } else {
-            self.base.consumers.get(slot).attach.tag.clone()
-        }
     }
 }

@@ -18,8 +18,8 @@
 //! if both sessions allow that. If publish and delivery are in the same entry, the next leader has
 //! both or neither, so the message need not be among those of the lease.
 //!
-//! Any other delivery waits until that is so or until it is committed, and the later ones wait
-//! behind it.
+//! Any other delivery waits until these conditions hold or until it is committed, and the later
+//! ones wait behind it.
 
 use std::collections::VecDeque;
 
@@ -31,33 +31,78 @@ use warren_proto::record::{self, Exit, SessionId};
 use super::QueueMachine;
 use super::handover::LEASE_MAX;
 use crate::base::entries::apply_batches;
-use crate::base::{Base, Effect, Kind, LogEntry, LogRef, MessageMachine as _, Rules as _};
+use crate::base::{Effect, Kind, LogEntry, LogRef, MessageMachine as _, Rules as _};
 
 /// A leader sends early deliveries only for this long after a commit or a confirmation has shown
 /// that it leads. It is half of the usual silence after which the other nodes elect a new leader,
 /// so one that was frozen or cut off has stopped by then.
-const CURRENT_MS: u64 = 500;
+const LEADERSHIP_VALID_MS: u64 = 500;
 
-/// An early delivery or its reply. A speculative delivery has its publish payload, because the log
-/// does not.
+/// An early delivery or its reply, with the publish payload if the delivery is speculative: the log
+/// does not have that payload yet.
 pub type Early = (Effect, Option<Bytes>);
 
-/// A delivery that is not committed yet.
+/// A delivery of the preview that is not committed yet.
 #[derive(Debug)]
 struct Uncommitted {
     effect: Effect,
     /// The publish payload, if the delivery may be speculative.
     payload: Option<Bytes>,
-    /// Whether the publish is in the same entry.
+    /// Whether the message's publish is in the same entry as this delivery.
     is_immediate: bool,
-    /// Whether it is still to be added to the demand.
+    /// Whether the delivery still has to be added to the [`Demand`].
     is_uncounted: bool,
-    /// At least [`QueueMachine::taken_total`] after this delivery.
-    taken: u64,
+    /// The preview's [`QueueMachine::taken_total`] after this delivery, or more.
+    taken_total: u64,
     /// How many messages were still ready, for the reply to a basic.get.
     ready: u64,
     /// The version of the settings, which decide the order of deliveries.
     config_version: u64,
+}
+
+/// An uncommitted batch whose session allows speculation.
+#[derive(Debug)]
+struct SpeculativeBatch {
+    /// The index of the batch's entry.
+    index: u64,
+    /// Where the commands begin in the entry's payload, in bytes.
+    offset: usize,
+    /// The encoded commands.
+    commands: Bytes,
+}
+
+/// The fields of an [`Effect::Deliver`] that must be the same in the preview and at the commit.
+#[derive(Debug, PartialEq, Eq)]
+struct DeliveryIdentity {
+    session: SessionId,
+    consumer: u32,
+    delivery_id: u64,
+    get_seq: u64,
+    seq: u64,
+}
+
+impl DeliveryIdentity {
+    /// Returns `None` if the effect is not a delivery.
+    fn from_effect(effect: &Effect) -> Option<Self> {
+        let &Effect::Deliver {
+            session,
+            consumer,
+            delivery_id,
+            get_seq,
+            seq,
+            ..
+        } = effect
+        else {
+            return None;
+        };
+        Some(Self {
+            session,
+            consumer,
+            delivery_id,
+            get_seq,
+            seq,
+        })
+    }
 }
 
 /// A copy of a queue's machine that runs ahead of the commit. Valid for one term.
@@ -66,38 +111,39 @@ pub struct Preview {
     machine: QueueMachine,
     /// The index of the entry that is being applied.
     index: u64,
-    /// The length of that entry so far.
+    /// The length of that entry so far, in bytes.
     entry_len: usize,
-    /// The commands of the uncommitted batches that allow speculation, each after its entry's index
-    /// and its offset there.
-    batches: VecDeque<((u64, usize), Bytes)>,
+    /// The uncommitted batches that allow speculation, in the order of the log.
+    batches: VecDeque<SpeculativeBatch>,
     /// The group's time when the latest confirmation of this leader was requested.
     confirmed_ms: u64,
+    /// A buffer for the effects of `machine`.
     effects: Vec<Effect>,
-    /// In the order of the log.
+    /// The preview's deliveries that are not committed, in the order of the log.
     uncommitted: VecDeque<Uncommitted>,
     /// How many deliveries at the front of `uncommitted` were sent.
     sent: usize,
-    /// The lease that the leader has last asked for. Only its end can follow a change that is on
-    /// its way.
+    /// The lease that the leader has last proposed. While that change is not committed, the leader
+    /// proposes no other, except to end the lease.
     lease: queue::Lease,
     demand: Demand,
 }
 
-/// The lease that deliveries have needed since it was last sized. The mean counts and not the peak:
-/// after a crash all leased messages may be marked as redelivered, which is worse than a wait for
-/// one unusually slow commit.
+/// How large a lease the deliveries have needed since the lease was last sized. The mean counts and
+/// not the peak: after a crash all leased messages may be marked as redelivered, which is worse
+/// than a wait for one unusually slow commit.
 #[derive(Debug, Default)]
 struct Demand {
     deliveries: u64,
+    /// The sum of the lease sizes that these deliveries have needed.
     sum: u64,
 }
 
 impl Demand {
+    /// The mean lease size multiplied by `factor`, rounded up, and at most [`LEASE_MAX`].
     fn mean_times(&self, factor: u64) -> u32 {
-        (self.sum * factor)
-            .div_ceil(self.deliveries.max(1))
-            .min(LEASE_MAX.into()) as u32
+        let messages = (self.sum * factor).div_ceil(self.deliveries.max(1));
+        messages.min(LEASE_MAX.into()) as u32
     }
 }
 
@@ -121,15 +167,17 @@ impl Preview {
         }
     }
 
-    /// Starts the next entry with its first batches. The index need only be higher than the
-    /// previous one.
+    /// Starts the next entry, and applies its first batches. The entry's index need only be higher
+    /// than the previous one.
     ///
-    /// The machine treats an entry that has nothing but a tick specially, so that one must be
+    /// The machine treats an entry that has nothing but a tick specially, so such an entry must be
     /// passed here as a whole.
     pub fn open_entry(&mut self, meta: &Meta, batches: &Bytes) {
+        // Finish the previous entry. Backups and freed entries only concern the committed machine.
         self.machine.base.live_entries.close();
         self.machine.base.backup_changes.clear();
         self.machine.take_freed(&mut Vec::new());
+
         self.index = meta.index;
         self.entry_len = 0;
         let entry = LogEntry::intact(meta, batches);
@@ -137,52 +185,76 @@ impl Preview {
         self.add(batches);
     }
 
-    /// Adds batches to the current entry.
+    /// Applies more batches of the current entry, and records the deliveries that they cause.
     pub fn add(&mut self, batches: &Bytes) {
-        let index = self.index;
-        let placed = record::batches(batches).at(self.entry_len);
-        let speculates = self.machine.lease.speculates && self.machine.allows_speculation();
-        for batch in placed.clone().flatten() {
-            if speculates
-                && batch
-                    .speculation
-                    .is_some_and(|since| since.term <= self.machine.base.term)
-            {
-                self.batches
-                    .push_back(((index, batch.offset), batches.slice_ref(batch.encoded)));
+        let decoded = record::batches(batches).at(self.entry_len);
+        self.entry_len += batches.len();
+
+        if self.machine.lease.speculates && self.machine.allows_speculation() {
+            let term = self.machine.base.term;
+            for batch in decoded.clone().flatten() {
+                if batch.speculation.is_some_and(|since| since.term <= term) {
+                    self.batches.push_back(SpeculativeBatch {
+                        index: self.index,
+                        offset: batch.offset,
+                        commands: batches.slice_ref(batch.encoded),
+                    });
+                }
             }
         }
-        self.entry_len += batches.len();
-        apply_batches(&mut self.machine, index, placed, &mut self.effects);
-        let taken = self.machine.taken_total();
+        apply_batches(&mut self.machine, self.index, decoded, &mut self.effects);
+        self.record_deliveries();
+    }
+
+    /// Moves the deliveries among the machine's new effects to `uncommitted`, and drops the other
+    /// effects.
+    fn record_deliveries(&mut self) {
+        let taken_total = self.machine.taken_total();
         let ready = self.machine.backlog();
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
-            let Some(at) = effect.log_ref() else { continue };
-            let payload = self
-                .payload(at)
-                .filter(|_| self.machine.allows_speculation());
-            let is_immediate = at.index == index;
+            let Some(log_ref) = effect.log_ref() else {
+                continue;
+            };
+            let is_immediate = log_ref.index == self.index;
             self.uncommitted.push_back(Uncommitted {
                 effect,
-                payload,
+                payload: self.speculative_payload(log_ref),
                 is_immediate,
                 is_uncounted: !is_immediate,
-                taken,
+                taken_total,
                 ready,
                 config_version: self.machine.base.config_version,
             });
         }
+        // Keep the buffer's memory.
         self.effects = effects;
     }
 
-    /// Frees the batches of the entries up to `index`, which are committed.
+    /// The uncommitted publish payload at `log_ref`, if its batch and the queue allow speculation.
+    fn speculative_payload(&self, log_ref: LogRef) -> Option<Bytes> {
+        let offset = log_ref.offset as usize;
+        let after = self
+            .batches
+            .partition_point(|batch| (batch.index, batch.offset) <= (log_ref.index, offset));
+        let batch = self.batches.get(after.checked_sub(1)?)?;
+        if batch.index != log_ref.index || !self.machine.allows_speculation() {
+            return None;
+        }
+        let start = offset - batch.offset;
+        let payload = batch.commands.get(start..start + log_ref.len as usize)?;
+        Some(batch.commands.slice_ref(payload))
+    }
+
+    /// Notes that the entries up to `index` are committed and applied, and frees their batches.
     pub fn applied(&mut self, index: u64) {
         while self
             .batches
-            .pop_front_if(|((of, _), _)| *of <= index)
-            .is_some()
-        {}
+            .front()
+            .is_some_and(|batch| batch.index <= index)
+        {
+            self.batches.pop_front();
+        }
     }
 
     /// Records that a majority has confirmed this leader, which had asked for that at the group's
@@ -191,9 +263,11 @@ impl Preview {
         self.confirmed_ms = time_ms;
     }
 
-    /// Appends the deliveries that may be sent now, and returns whether the leader should ask for a
-    /// confirmation. `time_ms` is the group's time. `has_room` is false while deliveries would have
-    /// to wait in memory. Every effect of `committed` must have been passed to
+    /// Appends the deliveries that may be sent now. Returns whether the leader should ask a
+    /// majority to confirm that it still leads.
+    ///
+    /// `time_ms` is the group's time. `has_room` is false while deliveries would have to wait in
+    /// memory; then none is speculative. Every effect of `committed` must have been passed to
     /// [`Preview::was_sent`].
     pub fn release(
         &mut self,
@@ -202,39 +276,51 @@ impl Preview {
         has_room: bool,
         out: &mut Vec<Early>,
     ) -> bool {
-        let age_ms = time_ms.saturating_sub(committed.base.now_ms.max(self.confirmed_ms));
+        let known_leader_ms = committed.base.now_ms.max(self.confirmed_ms);
+        let leadership_age_ms = time_ms.saturating_sub(known_leader_ms);
         let speculates = has_room && self.lease.speculates && committed.lease.speculates;
-        let mut is_used = false;
-        while let Some(next) = self.uncommitted.get_mut(self.sent)
-            && let Some(early) = next.early(committed)
-            && (early.1.is_none() || speculates)
-        {
-            let needed = if next.is_immediate {
-                0
-            } else {
-                next.taken - committed.taken_total()
+        let lease_len = u64::from(self.lease.messages.min(committed.lease.messages));
+
+        let mut is_lease_used = false;
+        while let Some(next) = self.uncommitted.get_mut(self.sent) {
+            let Some((delivery, payload)) = next.to_early(committed) else {
+                break;
             };
-            if std::mem::take(&mut next.is_uncounted) {
-                self.demand.deliveries += 1;
-                self.demand.sum += needed;
-            }
-            let is_leased = needed <= self.lease.messages.min(committed.lease.messages).into();
-            is_used |= is_leased;
-            if !is_leased || age_ms >= CURRENT_MS {
+            let is_speculative = payload.is_some();
+            if is_speculative && !speculates {
                 break;
             }
-            push_with_reply(early, next.ready, out);
+
+            let needed_len = if next.is_immediate {
+                0
+            } else {
+                next.taken_total - committed.taken_total()
+            };
+            if next.is_uncounted {
+                next.is_uncounted = false;
+                self.demand.deliveries += 1;
+                self.demand.sum += needed_len;
+            }
+            if needed_len > lease_len {
+                break;
+            }
+            is_lease_used = true;
+            if leadership_age_ms >= LEADERSHIP_VALID_MS {
+                break;
+            }
+
+            push_with_reply(delivery, payload, next.ready, out);
             self.sent += 1;
         }
-        is_used && age_ms >= CURRENT_MS / 2
+        is_lease_used && leadership_age_ms >= LEADERSHIP_VALID_MS / 2
     }
 
-    /// Whether the lease has room for all uncommitted deliveries, and none of them needs a commit
-    /// for another reason.
+    /// Whether the lease has room for all deliveries that are not sent yet, and none of them needs
+    /// a commit for another reason.
     pub fn has_lease_left(&self, committed: &QueueMachine) -> bool {
         self.uncommitted.range(self.sent..).all(|next| {
-            next.taken - committed.taken_total() <= committed.lease.messages.into()
-                && next.early(committed).is_some()
+            let needed_len = next.taken_total - committed.taken_total();
+            needed_len <= committed.lease.messages.into() && next.to_early(committed).is_some()
         })
     }
 
@@ -245,34 +331,18 @@ impl Preview {
 
     /// Appends the early deliveries to a session that are not committed yet, for a resync.
     pub fn repeat(&self, committed: &QueueMachine, session: SessionId, out: &mut Vec<Early>) {
-        let sent = self.uncommitted.iter().take(self.sent);
-        for sent in sent.filter(|sent| sent.effect.session() == Some(session)) {
-            if let Some(early) = sent.early(committed) {
-                push_with_reply(early, sent.ready, out);
+        for sent in self.uncommitted.iter().take(self.sent) {
+            if sent.effect.session() == Some(session)
+                && let Some((delivery, payload)) = sent.to_early(committed)
+            {
+                push_with_reply(delivery, payload, sent.ready, out);
             }
         }
     }
 
-    /// An uncommitted publish payload, if its batch allows speculation.
-    fn payload(&self, at: LogRef) -> Option<Bytes> {
-        let after = self
-            .batches
-            .partition_point(|(place, _)| *place <= (at.index, at.offset as usize));
-        let ((_, offset), commands) = self
-            .batches
-            .get(after.checked_sub(1)?)
-            .filter(|((index, _), _)| *index == at.index)?;
-        Some(
-            commands.slice_ref(
-                commands
-                    .get(at.offset as usize - offset..)?
-                    .get(..at.len as usize)?,
-            ),
-        )
-    }
-
-    /// Like [`MessageMachine::read`](crate::base::MessageMachine::read), but after the uncommitted
-    /// commands. A count never includes an uncommitted message.
+    /// Answers a read from the state after the uncommitted commands. Returns `None` if the count
+    /// could include an uncommitted message, and in the cases that
+    /// [`MessageMachine::read`](crate::base::MessageMachine::read) names.
     pub fn read(
         &self,
         committed: &QueueMachine,
@@ -280,70 +350,84 @@ impl Preview {
         read: &queue::Read,
         time_ms: u64,
     ) -> Option<queue::Stats> {
-        let is_stored = self.machine.base.totals.published == committed.base.totals.published;
-        self.machine
-            .read(session, read, time_ms)
-            .filter(|stats| is_stored || stats.ready == 0)
+        let stats = self.machine.read(session, read, time_ms)?;
+        let has_uncommitted_publishes =
+            self.machine.base.totals.published != committed.base.totals.published;
+        if has_uncommitted_publishes && stats.ready > 0 {
+            return None;
+        }
+        Some(stats)
     }
 
-    /// Whether an effect of the committed machine is a delivery that was sent early. Must be called
-    /// for each effect.
+    /// Matches an effect of the committed machine with the preview's deliveries. Returns whether it
+    /// is a delivery that was sent early. Must be called for each effect, in order.
     ///
     /// # Panics
     ///
     /// If the preview has made another delivery. The replica then starts again, and a handover
     /// finds the holders.
     pub fn was_sent(&mut self, effect: &Effect) -> bool {
-        let Some(committed) = identity(effect) else {
+        let Some(committed) = DeliveryIdentity::from_effect(effect) else {
             return false;
         };
-        let previewed = self
-            .uncommitted
-            .pop_front()
-            .and_then(|first| identity(&first.effect));
+        let first = self.uncommitted.pop_front();
+        let previewed = first.and_then(|first| DeliveryIdentity::from_effect(&first.effect));
         assert_eq!(
             previewed,
             Some(committed),
             "the preview makes the deliveries of the log"
         );
-        let was_sent = self.sent > 0;
-        self.sent -= usize::from(was_sent);
-        was_sent
+
+        if self.sent == 0 {
+            return false;
+        }
+        self.sent -= 1;
+        true
     }
 
     /// Returns a larger lease to propose, if more than half of the present one was needed, or the
     /// queue should speculate.
     pub fn grow_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
-        // The first few deliveries say too little, unless they need as much as a whole lease of
-        // others would.
-        let is_known = self.demand.sum * 2 >= u64::from(self.lease.messages).pow(2);
-        let is_short = is_known && self.demand.mean_times(2) > self.lease.messages;
-        (is_short || self.machine.should_speculate())
-            .then(|| self.resize_lease(committed))
-            .flatten()
+        // The first few deliveries say too little. Wait until they have needed as much in sum as
+        // the deliveries of one whole lease would.
+        let has_enough_samples = self.demand.sum * 2 >= u64::from(self.lease.messages).pow(2);
+        let is_too_small = has_enough_samples && self.demand.mean_times(2) > self.lease.messages;
+        if is_too_small || self.machine.should_speculate() {
+            self.resize_lease(committed)
+        } else {
+            None
+        }
     }
 
-    /// Returns a smaller lease to propose, if little of the present one was needed since the
-    /// previous call.
+    /// Returns a smaller lease to propose, if at most a quarter of the present one was needed since
+    /// the previous call.
     pub fn shrink_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
-        let is_long = self.demand.mean_times(4) <= self.lease.messages;
-        let lease = is_long.then(|| self.resize_lease(committed)).flatten();
+        let is_too_large = self.demand.mean_times(4) <= self.lease.messages;
+        let lease = if is_too_large {
+            self.resize_lease(committed)
+        } else {
+            None
+        };
         self.demand = Demand::default();
         lease
     }
 
-    /// Asks for three times the demand, so that the lease is still large enough when the change is
-    /// committed.
+    /// Returns a lease of three times the mean demand to propose, which is still large enough when
+    /// the change is committed. Returns `None` if that is no change, or no change is possible now.
     fn resize_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
-        let messages = self.demand.mean_times(3);
-        let speculates = self.lease.speculates || self.machine.should_speculate();
-        let lease = self.change_lease(
-            committed,
-            queue::Lease {
-                messages,
-                speculates,
-            },
-        )?;
+        let has_pending_change = self.lease != committed.lease;
+        if has_pending_change || committed.handover.is_some() {
+            return None;
+        }
+        let lease = queue::Lease {
+            messages: self.demand.mean_times(3),
+            speculates: self.lease.speculates || self.machine.should_speculate(),
+        };
+        if lease == self.lease {
+            return None;
+        }
+
+        self.lease = lease;
         // The mean so far counts as one delivery from now on.
         self.demand = Demand {
             deliveries: 1,
@@ -352,22 +436,17 @@ impl Preview {
         Some(lease)
     }
 
-    /// Returns the empty lease to propose, after which the next leader needs no handover.
+    /// Returns the empty lease to propose, after which the next leader needs no handover. Returns
+    /// `None` if the committed machine has no lease, or its end is proposed already.
     pub fn end_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
+        // This need not wait for a pending change: the committed lease is not empty, so it cannot
+        // be mistaken for the commit of this one.
         let empty = queue::Lease::default();
-        // This need not wait for a change that is on its way: no lease before it can be taken for
-        // its commit.
-        (committed.has_lease() && std::mem::replace(&mut self.lease, empty) != empty)
-            .then_some(empty)
-    }
-
-    fn change_lease(
-        &mut self,
-        committed: &QueueMachine,
-        lease: queue::Lease,
-    ) -> Option<queue::Lease> {
-        let may_change = self.lease == committed.lease && committed.handover.is_none();
-        (may_change && std::mem::replace(&mut self.lease, lease) != lease).then_some(lease)
+        if !committed.has_lease() || self.lease == empty {
+            return None;
+        }
+        self.lease = empty;
+        Some(empty)
     }
 
     /// Whether no ready message is leased and all early deliveries are committed, so that the
@@ -383,9 +462,10 @@ impl Preview {
 }
 
 impl Uncommitted {
-    /// Turns a delivery of the preview into an early one, if the committed machine knows its
-    /// receiver, and has its message ready or would skip its number.
-    fn early(&self, committed: &QueueMachine) -> Option<Early> {
+    /// Turns this delivery into an early one, if the next leader could find out about it from the
+    /// committed machine. The module's documentation lists the conditions; the caller checks the
+    /// lease.
+    fn to_early(&self, committed: &QueueMachine) -> Option<Early> {
         let mut delivery = self.effect.clone();
         let Effect::Deliver {
             session,
@@ -406,31 +486,42 @@ impl Uncommitted {
             return None;
         }
         *is_early = true;
+
+        // If the publish is not committed, the delivery is speculative. The next leader would skip
+        // the message's number.
         if committed.ready.is_unused_within(*seq, LEASE_MAX) {
-            let is_allowed =
-                *acquired == 0 && committed.base.attached(*session, *consumer)?.speculates;
-            let payload = self.payload.clone().filter(|_| is_allowed)?;
+            let attach = committed.base.attached(*session, *consumer)?;
+            if *acquired > 0 || !attach.speculates {
+                return None;
+            }
+            let payload = self.payload.clone()?;
             return Some((delivery, Some(payload)));
         }
-        let message = committed
-            .ready
-            .get(*seq)
-            .filter(|message| message.acquired == *acquired)?;
-        let slot = *committed.base.session_slots.get(session)?;
-        let is_known = committed.receivers[slot].is_receiver
-            && (*consumer == 0
-                || committed.base.sessions[slot]
-                    .consumers
-                    .contains_key(consumer));
+
+        // Another delivery count means that a requeue is not committed.
+        let message = committed.ready.get(*seq)?;
+        if message.acquired != *acquired || !committed.knows_receiver(*session, *consumer) {
+            return None;
+        }
         // The preview does not know where in the log its batches end up.
         *log_ref = message.log_ref;
-        is_known.then_some((delivery, None))
+        Some((delivery, None))
     }
 }
 
 impl QueueMachine {
-    /// How often a message was taken from the ready ones since the queue was created, or more: some
-    /// of the expired and purged messages were not ready.
+    /// Whether a handover would ask this session, and the session has this consumer. `consumer` is
+    /// 0 for a basic.get.
+    fn knows_receiver(&self, session: SessionId, consumer: u32) -> bool {
+        let Some(&slot) = self.base.session_slots.get(&session) else {
+            return false;
+        };
+        self.receivers[slot].is_receiver
+            && (consumer == 0 || self.base.consumer_slot(slot, consumer).is_some())
+    }
+
+    /// An upper bound for how often a message was taken from the ready ones since the queue was
+    /// created. It is not exact, because some of the expired and purged messages were not ready.
     #[inline]
     fn taken_total(&self) -> u64 {
         self.base.delivered_total()
@@ -440,23 +531,21 @@ impl QueueMachine {
             + self.base.totals.gone[Exit::Lost]
     }
 
-    /// A queue that refuses messages when it is full does not speculate: the next leader could
-    /// refuse a message that a consumer has got, and its publisher would send it again unmarked.
-    /// Nor does one that remembers keys: a lost publish leaves none, so a consumer could get its
-    /// repeat too. Nor does one with message groups, where the repeat would be delivered while a
-    /// consumer holds the lost message.
+    /// Whether the queue's kind and settings allow it to deliver a message before its publish is
+    /// committed. Only a classic queue may, and not in these cases:
+    /// - It refuses messages when it is full. The next leader could refuse a message that a
+    ///   consumer has got, and its publisher would send it again unmarked.
+    /// - It has message groups. The repeat would be delivered while a consumer holds the lost
+    ///   message.
+    /// - It remembers keys. A lost publish leaves no key, so a consumer could get its repeat too.
     #[inline]
     fn allows_speculation(&self) -> bool {
-        let Base {
-            config,
-            recent_keys,
-            ..
-        } = &self.base;
+        let config = &self.base.config;
         config.kind == Kind::Classic
             && !config.settings.refuses_when_full()
             && config.settings.grouping.is_none()
             && config.settings.key_cache.is_none()
-            && recent_keys.is_empty()
+            && self.base.recent_keys.is_empty()
     }
 
     /// Whether this is a classic queue with a waiting consumer, and its lease does not allow
@@ -480,32 +569,17 @@ impl QueueMachine {
     }
 }
 
-/// Appends a delivery, and the reply that belongs to it if it answers a basic.get.
-fn push_with_reply(delivery: Early, ready: u64, out: &mut Vec<Early>) {
-    let reply = identity(&delivery.0).and_then(|(session, _, _, get_seq, _)| {
-        let kind = Some(ReplyKind::GetOk(queue::GetOk { ready }));
-        (get_seq > 0).then_some(Effect::Reply {
-            session,
-            seq: get_seq,
-            reply: queue::Reply { kind },
-        })
-    });
-    out.push(delivery);
-    out.extend(reply.map(|reply| (reply, None)));
-}
-
-/// The session, the consumer, and the numbers of the delivery, the basic.get and the message.
-fn identity(effect: &Effect) -> Option<(SessionId, u32, u64, u64, u64)> {
-    let &Effect::Deliver {
-        session,
-        consumer,
-        delivery_id,
-        get_seq,
-        seq,
-        ..
-    } = effect
-    else {
-        return None;
-    };
-    Some((session, consumer, delivery_id, get_seq, seq))
+/// Appends an early delivery and, if it answers a basic.get, the reply that belongs to it. `ready`
+/// is the number of messages that this reply reports.
+fn push_with_reply(delivery: Effect, payload: Option<Bytes>, ready: u64, out: &mut Vec<Early>) {
+    let identity = DeliveryIdentity::from_effect(&delivery);
+    out.push((delivery, payload));
+    if let Some(DeliveryIdentity {
+        session, get_seq, ..
+    }) = identity
+        && get_seq > 0
+    {
+        let reply = ReplyKind::GetOk(queue::GetOk { ready });
+        out.push((Effect::reply(session, get_seq, reply), None));
+    }
 }

@@ -22,6 +22,7 @@ use std::ops::Range;
 use self::dense::DenseQueue;
 use crate::base::LogRef;
 use crate::base::block_map::BlockMap;
+use crate::base::snapshot::{Error, Reader, ensure};
 
 mod dense;
 mod runs;
@@ -40,7 +41,8 @@ pub(super) struct Message {
 }
 
 impl Message {
-    const fn new(log_ref: LogRef) -> Self {
+    /// A message that was never delivered.
+    pub(super) const fn new(log_ref: LogRef) -> Self {
         Self {
             log_ref,
             acquired: 0,
@@ -52,7 +54,9 @@ impl Message {
 /// The ready messages of one priority.
 #[derive(Clone, Debug)]
 pub(super) struct Level {
+    /// The messages before the dense part, by number. Most of them were requeued.
     sparse: BlockMap<Message>,
+    /// The last messages, which were never delivered. Their numbers end right before `next_seq`.
     dense: DenseQueue,
     /// The number that the next published message gets.
     next_seq: u64,
@@ -67,6 +71,7 @@ impl Level {
         }
     }
 
+    /// Adds a published message at the end, and returns its number.
     #[inline]
     fn push(&mut self, log_ref: LogRef) -> u64 {
         let seq = self.next_seq;
@@ -75,27 +80,35 @@ impl Level {
         seq
     }
 
+    /// Removes the message with the lowest number, and returns it with that number.
     #[inline]
     fn pop(&mut self) -> Option<(u64, Message)> {
         if self.sparse.is_empty() {
-            let seq = self.dense_first();
-            Some((seq, Message::new(self.dense.pop()?)))
+            self.pop_dense()
         } else {
             self.sparse.pop_first()
         }
     }
 
-    fn remove(&mut self, seq: u64) -> Option<Message> {
-        match self.position(seq) {
-            Some(position) => {
-                let log_ref = self.dense.remove(position)?;
-                self.compact();
-                Some(Message::new(log_ref))
-            }
-            None => self.sparse.remove(seq),
-        }
+    /// Removes the first message of the dense part, and returns it with its number.
+    #[inline]
+    fn pop_dense(&mut self) -> Option<(u64, Message)> {
+        let seq = self.dense_first();
+        let log_ref = self.dense.pop()?;
+        Some((seq, Message::new(log_ref)))
     }
 
+    /// Removes and returns the message with this number, from any position.
+    fn remove(&mut self, seq: u64) -> Option<Message> {
+        let Some(position) = self.dense_position(seq) else {
+            return self.sparse.remove(seq);
+        };
+        let log_ref = self.dense.remove(position)?;
+        self.compact();
+        Some(Message::new(log_ref))
+    }
+
+    /// Of the `len` numbers from the start of the dense part, those that no message has had yet.
     fn unused_within(&self, len: u32) -> Range<u64> {
         self.next_seq..self.dense_first() + u64::from(len)
     }
@@ -106,30 +119,33 @@ impl Level {
             next_seq >= self.next_seq,
             "message numbers are never reused"
         );
-        while let (seq, Some(log_ref)) = (self.dense_first(), self.dense.pop()) {
-            self.sparse.insert(seq, Message::new(log_ref));
+        while let Some((seq, message)) = self.pop_dense() {
+            self.sparse.insert(seq, message);
         }
         self.next_seq = next_seq;
     }
 
+    /// Moves the first messages of the dense part to the sparse part, while the dense part is
+    /// mostly tombstones.
     fn compact(&mut self) {
         while self.dense.is_mostly_tombstones() {
-            let seq = self.dense_first();
-            let Some(log_ref) = self.dense.pop() else {
+            let Some((seq, message)) = self.pop_dense() else {
                 return;
             };
-            self.sparse.insert(seq, Message::new(log_ref));
+            self.sparse.insert(seq, message);
         }
     }
 
     fn get(&self, seq: u64) -> Option<Message> {
-        match self.position(seq) {
+        match self.dense_position(seq) {
             Some(position) => self.dense.get(position).map(Message::new),
             None => self.sparse.get(seq).copied(),
         }
     }
 
-    fn position(&self, seq: u64) -> Option<usize> {
+    /// The position that this number would have in the dense part; `None` if the number is before
+    /// that part.
+    fn dense_position(&self, seq: u64) -> Option<usize> {
         usize::try_from(seq.checked_sub(self.dense_first())?).ok()
     }
 
@@ -151,7 +167,7 @@ impl Level {
 
     /// The dense part in packed chunks: consecutive messages and tombstones from number
     /// [`Level::dense_first`] on.
-    pub(super) fn dense(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
+    pub(super) fn packed_dense(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
         self.dense.packed()
     }
 
@@ -162,15 +178,17 @@ impl Level {
 
     /// The messages with this number or a higher one, ascending.
     fn messages_from(&self, from: u64) -> impl Iterator<Item = (u64, Message)> {
-        let skipped = from.saturating_sub(self.dense_first());
-        let skipped = usize::try_from(skipped)
-            .unwrap_or(usize::MAX)
-            .min(self.dense.span());
-        let dense = (self.dense_first() + skipped as u64..).zip(self.dense.positions_from(skipped));
-        self.sparse
+        let sparse = self
+            .sparse
             .iter_from(from)
-            .map(|(seq, message)| (seq, *message))
-            .chain(dense.filter_map(|(seq, log_ref)| Some((seq, Message::new(log_ref?)))))
+            .map(|(seq, message)| (seq, *message));
+
+        let first = from.clamp(self.dense_first(), self.next_seq);
+        let position = (first - self.dense_first()) as usize;
+        let numbered = (first..).zip(self.dense.positions_from(position));
+        // Tombstones have a number, but no message.
+        let dense = numbered.filter_map(|(seq, log_ref)| Some((seq, Message::new(log_ref?))));
+        sparse.chain(dense)
     }
 }
 
@@ -179,6 +197,7 @@ impl Level {
 pub(super) struct Ready {
     /// The priority of messages without the priority property.
     default_priority: u8,
+    /// The ready messages of the default priority.
     base: Level,
     /// The ready messages of each priority other than `default_priority`. A priority's entry stays
     /// when it is empty.
@@ -199,7 +218,8 @@ impl Ready {
         }
     }
 
-    /// The byte that identifies this priority in message numbers, shifted to the top byte.
+    /// The top byte that the numbers of this priority's messages have; the other bytes are 0. The
+    /// XOR makes it 0 for the default priority.
     fn priority_byte(&self, priority: u8) -> u64 {
         u64::from(priority ^ self.default_priority) << PRIORITY_SHIFT
     }
@@ -209,6 +229,7 @@ impl Ready {
         (seq >> PRIORITY_SHIFT) as u8 ^ self.default_priority
     }
 
+    /// The level to which this message number belongs; `None` if its priority was never used.
     fn level(&self, seq: u64) -> Option<&Level> {
         match self.priority(seq) {
             priority if priority == self.default_priority => Some(&self.base),
@@ -216,6 +237,7 @@ impl Ready {
         }
     }
 
+    /// The level to which this message number belongs; `None` if its priority was never used.
     fn level_mut(&mut self, seq: u64) -> Option<&mut Level> {
         match self.priority(seq) {
             priority if priority == self.default_priority => Some(&mut self.base),
@@ -241,9 +263,10 @@ impl Ready {
         }
     }
 
-    /// Numbers a message as [`Ready::push`] does, but as if it was taken at once, so that it can be
-    /// requeued. The messages before it move to the sparse part.
-    pub(super) fn skip(&mut self, log_ref: LogRef, priority: Option<u8>) -> u64 {
+    /// Gives a published message the next number of its priority, without making it ready. The
+    /// caller can then add it with [`Ready::requeue`], with any delivery counts. The messages
+    /// before it move to the sparse part.
+    pub(super) fn reserve_number(&mut self, log_ref: LogRef, priority: Option<u8>) -> u64 {
         let seq = self.push(log_ref, priority);
         self.level_mut(seq)
             .expect("the message was added to a level")
@@ -259,16 +282,18 @@ impl Ready {
             .is_some_and(|level| level.unused_within(len).contains(&seq))
     }
 
-    /// Skips and returns the unused numbers among the first `len` of each priority that were never
-    /// delivered.
+    /// Skips the numbers that lost publishes may have had, and returns them. For each priority,
+    /// these are the unused ones among the `len` numbers from its first undelivered message on.
     pub(super) fn skip_unused(&mut self, len: u32) -> Vec<Range<u64>> {
-        let levels = std::iter::once(&mut self.base).chain(self.others.values_mut());
-        let skip = |level: &mut Level| {
-            let unused = Some(level.unused_within(len)).filter(|unused| !unused.is_empty())?;
-            level.skip_to(unused.end);
-            Some(unused)
-        };
-        levels.filter_map(skip).collect()
+        let mut skipped = Vec::new();
+        for level in std::iter::once(&mut self.base).chain(self.others.values_mut()) {
+            let unused = level.unused_within(len);
+            if !unused.is_empty() {
+                level.skip_to(unused.end);
+                skipped.push(unused);
+            }
+        }
+        skipped
     }
 
     /// Removes and returns the next message: the one with the lowest number in the highest
@@ -285,8 +310,8 @@ impl Ready {
         Some((seq, message))
     }
 
-    /// Like [`Ready::pop`], but passes over the messages of the default priority.
-    pub(super) fn pop_other(&mut self) -> Option<(u64, Message)> {
+    /// Removes and returns the next message of the highest priority other than the default one.
+    pub(super) fn pop_non_default(&mut self) -> Option<(u64, Message)> {
         let (seq, message) = self.others.values_mut().rev().find_map(Level::pop)?;
         self.len -= 1;
         self.bytes -= u64::from(message.log_ref.len);
@@ -304,15 +329,19 @@ impl Ready {
         self.base.sparse().next().map(|(seq, _)| seq)
     }
 
+    /// Takes the first message from the highest level that has one. Does not update the counts.
     fn pop_highest(&mut self) -> Option<(u64, Message)> {
-        let base = self.default_priority;
         let highest = self
             .others
             .iter_mut()
             .rev()
             .find(|(_, level)| level.len() > 0);
         match highest {
-            Some((priority, level)) if *priority > base || self.base.len() == 0 => level.pop(),
+            Some((priority, level))
+                if *priority > self.default_priority || self.base.len() == 0 =>
+            {
+                level.pop()
+            }
             _ => self.base.pop(),
         }
     }
@@ -356,6 +385,7 @@ impl Ready {
         self.len == 0
     }
 
+    /// Total size of the messages' publish payloads, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -389,7 +419,8 @@ impl Ready {
             .map(|(seq, message)| (seq, message.log_ref))
     }
 
-    /// The log index of each message, or of several in a row with their number.
+    /// The log entries that hold the messages, as `(log index, number of messages)`. An index may
+    /// repeat.
     pub(super) fn entries(&self) -> impl Iterator<Item = (u64, u32)> {
         let sparse = self
             .levels()
@@ -400,14 +431,11 @@ impl Ready {
 
     /// The messages with this number or a higher one, ascending.
     pub(super) fn messages_from(&self, from: u64) -> impl Iterator<Item = (u64, Message)> {
-        let mut levels: Vec<(u64, &Level)> = self
-            .levels()
-            .map(|(_, level)| (level.next_seq, level))
-            .collect();
-        levels.sort_by_key(|(next_seq, _)| *next_seq);
+        let mut levels: Vec<&Level> = self.levels().map(|(_, level)| level).collect();
+        levels.sort_by_key(|level| level.next_seq);
         levels
             .into_iter()
-            .flat_map(move |(_, level)| level.messages_from(from))
+            .flat_map(move |level| level.messages_from(from))
     }
 
     /// The number that the next published message without a priority gets.
@@ -424,14 +452,14 @@ impl Ready {
     }
 
     /// The messages whose log entries have this index or a higher one.
-    pub(super) fn since(&self, index: u64) -> impl Iterator<Item = LogRef> {
+    pub(super) fn in_entries_from(&self, index: u64) -> impl Iterator<Item = LogRef> {
         self.levels().flat_map(move |(_, level)| {
             let sparse = level.sparse().map(|(_, message)| message.log_ref);
             let sparse = sparse.filter(move |log_ref| log_ref.index >= index);
             // The dense part is in log order, so the search ends at the first older message.
             let dense = level
                 .dense
-                .newest()
+                .newest_first()
                 .take_while(move |log_ref| log_ref.index >= index);
             sparse.chain(dense)
         })
@@ -439,10 +467,9 @@ impl Ready {
 
     /// Approximate memory use in bytes.
     pub(super) fn memory(&self) -> usize {
-        let level = |(_, level): (u8, &Level)| {
-            size_of::<Level>() + level.sparse.memory() + level.dense.memory()
-        };
-        self.levels().map(level).sum()
+        self.levels()
+            .map(|(_, level)| size_of::<Level>() + level.sparse.memory() + level.dense.memory())
+            .sum()
     }
 
     /// The ready messages of each priority: the default priority first, then ascending.
@@ -456,45 +483,62 @@ impl Ready {
 
     /// Starts to restore the ready messages of one priority from a snapshot. `dense_first` is the
     /// number at which its dense part starts: the consecutively numbered messages that were never
-    /// delivered. Returns false if this number does not belong to the priority, if the default
-    /// priority does not come first, or if another one exists already.
-    pub(super) fn restore_level(&mut self, priority: u8, dense_first: u64) -> bool {
-        let priority_byte = self.priority_byte(priority);
-        if dense_first <= priority_byte || dense_first - priority_byte >= 1 << (PRIORITY_SHIFT - 1)
-        {
-            return false;
-        }
+    /// delivered.
+    ///
+    /// # Errors
+    ///
+    /// If this number does not belong to the priority, if the default priority does not come first,
+    /// or if another priority exists already.
+    pub(super) fn restore_level(&mut self, priority: u8, dense_first: u64) -> Result<(), Error> {
+        const PART: &str = "numbers";
+        // Half of a level's numbers must be left, so that they never run into the next level.
+        let count_in_level = dense_first.saturating_sub(self.priority_byte(priority));
+        ensure(
+            (1..1 << (PRIORITY_SHIFT - 1)).contains(&count_in_level),
+            PART,
+        )?;
+
         let level = Level::new(dense_first);
         if priority == self.default_priority {
             self.base = level;
-            return self.is_empty();
+            ensure(self.is_empty(), PART)
+        } else {
+            let duplicate = self.others.insert(priority, level);
+            ensure(duplicate.is_none(), PART)
         }
-        self.others.insert(priority, level).is_none()
     }
 
-    /// Restores a priority's dense part from the chunks that `next_chunk` returns, up to the number
-    /// `next_seq`. Returns `None` if they do not fit, or have too many tombstones.
-    pub(super) fn restore_dense<'a>(
+    /// Reads the packed chunks of a priority's dense part from a snapshot, up to the number
+    /// `next_seq`.
+    ///
+    /// # Errors
+    ///
+    /// If the chunks do not fit together, or have too many tombstones.
+    pub(super) fn restore_dense(
         &mut self,
         priority: u8,
         next_seq: u64,
-        mut next_chunk: impl FnMut() -> Option<&'a [u8]>,
-    ) -> Option<()> {
-        let level = self.level_mut(self.priority_byte(priority))?;
+        input: &mut Reader<'_>,
+    ) -> Result<(), Error> {
+        const PART: &str = "entry";
+        let level = self.level_mut(self.priority_byte(priority));
+        let level = level.ok_or(Error::Invalid(PART))?;
+
         let mut last_index = 0;
         let mut bytes = 0;
         while level.next_seq < next_seq {
-            let (span, size) =
-                level
-                    .dense
-                    .restore(level.next_seq, next_chunk()?, &mut last_index)?;
-            level.next_seq += span as u64;
-            bytes += size;
+            let packed = input.take().map_err(|_| Error::Invalid(PART))?;
+            let chunk = level.dense.restore(level.next_seq, packed, &mut last_index);
+            let chunk = chunk.ok_or(Error::Invalid(PART))?;
+            level.next_seq += chunk.span as u64;
+            bytes += chunk.bytes;
         }
-        let len = (level.next_seq == next_seq && !level.dense.is_mostly_tombstones())
-            .then(|| level.dense.len())?;
+        ensure(level.next_seq == next_seq, PART)?;
+        ensure(!level.dense.is_mostly_tombstones(), PART)?;
+
+        let len = level.dense.len();
         self.len += len;
         self.bytes += bytes;
-        Some(())
+        Ok(())
     }
 }

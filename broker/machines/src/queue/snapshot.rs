@@ -1,62 +1,49 @@
-//! A queue's part of a snapshot: see `base/snapshot.rs`.
+//! Writes and reads a queue's own part of a snapshot. `base/snapshot.rs` has the frame around it,
+//! and the rules for changing the format.
 
 use warren_proto::version;
 
 use super::attribute_index::Attributes;
-use super::message_groups::MessageGroups;
+use super::message_groups::{MemberState, MessageGroups};
 use super::ready::Level;
 use super::{QueueMachine, Unacked};
 use crate::base::snapshot::{Error, Positions, Reader, Writer, ensure};
 
 impl QueueMachine {
+    /// Writes all of the queue's state but the base.
     pub(super) fn write_snapshot(&self, out: &mut Writer, positions: &Positions) {
-        out.put((self.last_used_ms, self.next_timeout_ms));
-        out.put((
-            self.lease.messages,
-            self.lease.speculates,
-            self.doubted_term,
-            &self.handover,
-        ));
-        self.write_messages(out);
-        self.base
-            .session_slots
-            .values()
-            .for_each(|slot| out.put(self.receivers[*slot]));
-        out.list(self.unacked.iter().map(|(seq, unacked)| {
-            let consumer = positions
-                .consumers
-                .get(&unacked.consumer)
-                .copied()
-                .unwrap_or(Unacked::GET);
-            (
-                seq,
-                Unacked {
-                    session: positions.sessions[&unacked.session],
-                    consumer,
-                    ..*unacked
-                },
-            )
-        }));
+        out.put(self.last_used_ms);
+        out.put(self.next_timeout_ms);
+        out.put(self.lease.messages);
+        out.put(self.lease.speculates);
+        out.put(self.doubted_term);
+        out.put(&self.handover);
+
+        self.write_waiting(out);
+        self.write_unacked(out, positions);
         out.list(self.attribute_index.iter());
         out.list(self.attribute_index.all_modified().iter());
+
         if self.base.stamp().version >= version::MESSAGE_GROUPS {
             out.put(self.message_groups().is_some());
-            self.message_groups()
-                .into_iter()
-                .for_each(|groups| groups.write(out));
+            if let Some(groups) = self.message_groups() {
+                groups.write(out);
+            }
         }
     }
 
+    /// Reads and checks what [`QueueMachine::write_snapshot`] has written.
     pub(super) fn read_snapshot(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
-        (self.last_used_ms, self.next_timeout_ms) = input.take()?;
-        (
-            self.lease.messages,
-            self.lease.speculates,
-            self.doubted_term,
-            self.handover,
-        ) = input.take()?;
-        self.read_messages(input)?;
-        self.read_holders(input)?;
+        self.last_used_ms = input.take()?;
+        self.next_timeout_ms = input.take()?;
+        self.lease.messages = input.take()?;
+        self.lease.speculates = input.take()?;
+        self.doubted_term = input.take()?;
+        self.handover = input.take()?;
+
+        self.read_waiting(input)?;
+        self.read_receivers(input)?;
+        self.read_unacked(input)?;
         self.read_attributes(input)?;
         if self.base.stamp().version >= version::MESSAGE_GROUPS {
             self.read_message_groups(input)?;
@@ -97,38 +84,46 @@ impl QueueMachine {
     /// Reads whether the queue has message groups, and then these groups.
     fn read_message_groups(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         self.attribute_index.set_grouping(None);
-        if !input.take::<bool>()? {
+        let has_groups: bool = input.take()?;
+        if !has_groups {
             return Ok(());
         }
-        let settings = self
-            .base
-            .config
-            .settings
-            .grouping
-            .as_deref()
-            .ok_or(Error::Invalid("message groups"))?;
-        let may_be_member = |seq| {
-            seq < self.ready.next_seq() && self.ready.was_delivered(seq) && self.has_message(seq)
-        };
-        let groups = MessageGroups::read(settings.clone(), input, |seq| {
-            may_be_member(seq).then(|| self.ready.contains(seq))
-        })?;
+        let settings = self.base.config.settings.grouping.as_deref();
+        let settings = settings.ok_or(Error::Invalid("message groups"))?;
+        let groups = MessageGroups::read(settings.clone(), input, |seq| self.member_state(seq))?;
         self.attribute_index.message_groups = Some(Box::new(groups));
         Ok(())
     }
 
-    /// Writes the messages that no session holds.
-    fn write_messages(&self, out: &mut Writer) {
+    /// The state of a restored message; `None` if it does not exist or cannot be in a message
+    /// group.
+    fn member_state(&self, seq: u64) -> Option<MemberState> {
+        // Members have the default priority, and are never in its dense part.
+        let has_member_number = seq < self.ready.next_seq() && self.ready.was_delivered(seq);
+        if !has_member_number || !self.has_message(seq) {
+            None
+        } else if self.ready.contains(seq) {
+            Some(MemberState::Ready)
+        } else {
+            Some(MemberState::Unsettled)
+        }
+    }
+
+    /// Writes the messages that no session holds: the dense and the sparse ready ones, and the
+    /// delayed ones.
+    fn write_waiting(&self, out: &mut Writer) {
         out.put(self.ready.levels().count());
-        self.ready
-            .levels()
-            .for_each(|(priority, level)| write_dense(priority, level, out));
+        for (priority, level) in self.ready.levels() {
+            write_dense(priority, level, out);
+        }
         out.list(self.ready.levels().flat_map(|(_, level)| level.sparse()));
         out.list(self.delayed.iter());
     }
 
-    fn read_messages(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
-        for _ in 0..input.take::<usize>()? {
+    /// Reads what [`QueueMachine::write_waiting`] has written.
+    fn read_waiting(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+        let level_count: usize = input.take()?;
+        for _ in 0..level_count {
             self.read_dense(input)?;
         }
         while let Some((seq, message)) = input.item()? {
@@ -145,47 +140,61 @@ impl QueueMachine {
     /// Reads what [`write_dense`] has written.
     fn read_dense(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         let (priority, first, next_seq) = input.take()?;
-        ensure(
-            first <= next_seq && self.ready.restore_level(priority, first),
-            "numbers",
-        )?;
-        self.ready
-            .restore_dense(priority, next_seq, || input.take().ok())
-            .ok_or(Error::Invalid("entry"))
+        ensure(first <= next_seq, "numbers")?;
+        self.ready.restore_level(priority, first)?;
+        self.ready.restore_dense(priority, next_seq, input)
     }
 
-    /// Reads what the queue knows of the sessions, and the messages that they hold.
-    fn read_holders(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+    /// Writes what the queue knows of each session, and then the messages that the sessions hold.
+    fn write_unacked(&self, out: &mut Writer, positions: &Positions) {
+        for &slot in self.base.session_slots.values() {
+            out.put(self.receivers[slot]);
+        }
+        out.list(self.unacked.iter().map(|(seq, unacked)| {
+            let consumer = positions.consumers.get(&unacked.consumer);
+            let stored = Unacked {
+                session: positions.sessions[&unacked.session],
+                consumer: consumer.copied().unwrap_or(Unacked::GET),
+                ..*unacked
+            };
+            (seq, stored)
+        }));
+    }
+
+    /// Reads what the queue knows of each session. A consumer must be suspended exactly if its
+    /// session has yet to answer a handover.
+    fn read_receivers(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         for slot in 0..self.base.session_slots.len() as u32 {
             self.receivers[slot] = input.take()?;
         }
-        let consumers = self.base.consumers.in_order();
-        for (_, consumer) in &consumers {
-            ensure(
-                consumer.attach.is_suspended
-                    == (self.receivers[consumer.session].unfenced_term > 0),
-                "consumer",
-            )?;
+        for (_, consumer) in self.base.consumers.in_order() {
+            let is_unfenced = self.receivers[consumer.session].unfenced_term > 0;
+            ensure(consumer.attach.is_suspended == is_unfenced, "consumer")?;
         }
-        let consumers = consumers.len() as u32;
+        Ok(())
+    }
+
+    /// Reads the messages that the sessions hold, and counts them for their consumers.
+    fn read_unacked(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+        const PART: &str = "unacked message";
         while let Some((seq, unacked)) = input.item::<(u64, Unacked)>()? {
-            ensure(
-                self.is_vacant(seq) && self.base.sessions.get(unacked.session).is_some(),
-                "unacked message",
-            )?;
-            if unacked.consumer < consumers {
-                let holder = self.base.consumers.get_mut(unacked.consumer);
-                holder.unsettled += 1;
-                ensure(holder.session == unacked.session, "unacked message")?;
+            ensure(self.is_vacant(seq), PART)?;
+            ensure(self.base.sessions.get(unacked.session).is_some(), PART)?;
+
+            if self.base.consumers.contains(unacked.consumer) {
+                let consumer = self.base.consumers.get_mut(unacked.consumer);
+                consumer.unsettled += 1;
+                ensure(consumer.session == unacked.session, PART)?;
                 ensure(
-                    unacked.delivery > 0
-                        && unacked.delivery.max(holder.unsettled) <= holder.last_id,
+                    (1..=consumer.last_id).contains(&unacked.delivery),
                     "deliveries",
                 )?;
+                ensure(consumer.unsettled <= consumer.last_id, "deliveries")?;
             } else {
+                // A basic.get has no acknowledgement timeout.
                 ensure(
                     unacked.consumer == Unacked::GET && unacked.delivered_ms == 0,
-                    "unacked message",
+                    PART,
                 )?;
             }
             self.add_unacked(seq, unacked);
@@ -193,6 +202,7 @@ impl QueueMachine {
         Ok(())
     }
 
+    /// Reads the messages' attributes, and then the annotations that consumers have added.
     fn read_attributes(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         let mut last_seq = 0;
         while let Some((seq, attributes)) = input.item::<(u64, Attributes)>()? {
@@ -211,6 +221,7 @@ impl QueueMachine {
         Ok(())
     }
 
+    /// Whether the message with this number is ready, unacked or delayed.
     fn has_message(&self, seq: u64) -> bool {
         self.ready.contains(seq) || self.unacked.get(seq).is_some() || self.delayed.contains(seq)
     }
@@ -225,5 +236,7 @@ impl QueueMachine {
 /// and already packed.
 fn write_dense(priority: u8, level: &Level, out: &mut Writer) {
     out.put((priority, level.dense_first(), level.next_seq()));
-    level.dense().for_each(|chunk| out.put_bytes(&chunk));
+    for chunk in level.packed_dense() {
+        out.put_bytes(&chunk);
+    }
 }

@@ -107,7 +107,9 @@ fn what_follows_an_unknown_command_is_refused_in_later_answers_too() {
         (2, 3, &[Command::Purge]),
     ] {
         let mut batch = BatchWriter::new(session, first_seq);
-        commands.iter().for_each(|command| batch.push(command));
+        for command in commands {
+            batch.push(command);
+        }
         answers.clear();
         machine.apply(&meta(index), &batch.finish(), &mut answers);
     }
@@ -194,7 +196,7 @@ fn check(machine: &QueueMachine) {
     }
     // Orphans are in no entry.
     entries.remove(&0);
-    for (_, dead_letter) in machine.base.dead_letters.from(0) {
+    for (_, dead_letter) in machine.base.dead_letters.iter_from(0) {
         *entries.entry(dead_letter.log_ref.index).or_default() += 1;
     }
     assert!(

@@ -1,10 +1,12 @@
 //! Acknowledgement timeouts: the queue cancels a consumer that holds a message for too long, and
 //! requeues the message.
 //!
-//! A link stays. The queue tells its session that the message is overdue, and the session releases
-//! it. So the session always knows what it holds, and a late settlement cannot hit a later
-//! delivery. Only if the session does not react, for example because the message has never reached
-//! the client, is the link cancelled like any other consumer.
+//! An AMQP 1.0 link is not cancelled. The queue tells its session that the message is overdue, and
+//! the session releases it. So the session always knows what it holds, and a late settlement cannot
+//! hit a later delivery. Only if the session does not react, for example because the message has
+//! never reached the client, is the link cancelled like any other consumer.
+
+use std::collections::BTreeMap;
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::Outcome;
@@ -18,44 +20,45 @@ pub(super) const GRACE_MS: u64 = 10_000;
 
 impl QueueMachine {
     /// Handles the timeouts that have passed since `next_timeout_ms`, and sets the next one.
-    pub(super) fn time_out(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn handle_timeouts(&mut self, out: &mut Vec<Effect>) {
         let now_ms = self.base.now_ms;
-        let mut next = u64::MAX;
-        let mut overdue = Vec::new();
-        let mut timed_out = Vec::new();
-        for (seq, unacked) in self
-            .unacked
-            .iter()
-            .filter(|(_, unacked)| unacked.delivered_ms > 0)
-        {
+        let mut next_ms = u64::MAX;
+        // The messages that are reported as overdue now, and by how much each is late.
+        let mut reported = Vec::new();
+        // The slots of the consumers to cancel, by their order of attachment.
+        let mut timed_out = BTreeMap::new();
+
+        for (seq, unacked) in self.unacked.iter() {
+            let Some(due_ms) = self.timeout_due_ms(unacked) else {
+                continue;
+            };
             let consumer = self.base.consumers.get(unacked.consumer);
-            let due_ms = unacked
-                .delivered_ms
-                .saturating_add(consumer.attach.timeout_ms);
             let is_link = consumer.is_link() && !consumer.cancelled;
+            let is_newly_due = due_ms >= self.next_timeout_ms;
             if due_ms > now_ms {
-                next = next.min(due_ms);
-            } else if is_link && due_ms >= self.next_timeout_ms {
+                next_ms = next_ms.min(due_ms);
+            } else if is_link && is_newly_due {
                 self.report_overdue(seq, unacked, out);
-                overdue.push((seq, now_ms - due_ms));
-                next = next.min(now_ms.saturating_add(GRACE_MS));
+                reported.push((seq, now_ms - due_ms));
+                next_ms = next_ms.min(now_ms.saturating_add(GRACE_MS));
             } else if is_link && now_ms - due_ms < GRACE_MS {
-                next = next.min(due_ms.saturating_add(GRACE_MS));
+                next_ms = next_ms.min(due_ms.saturating_add(GRACE_MS));
             } else {
-                timed_out.push((consumer.order, unacked.consumer));
+                timed_out.insert(consumer.order, unacked.consumer);
             }
         }
+        self.next_timeout_ms = if next_ms == u64::MAX { 0 } else { next_ms };
+
         // The grace period starts with the report, even if the queue had no leader when the timeout
         // passed.
-        for (seq, late_ms) in overdue {
+        for (seq, late_ms) in reported {
             if let Some(unacked) = self.unacked.get_mut(seq) {
                 unacked.delivered_ms += late_ms;
             }
         }
-        self.next_timeout_ms = if next == u64::MAX { 0 } else { next };
-        timed_out.sort_unstable();
-        timed_out.dedup();
-        for (_, slot) in timed_out {
+
+        for slot in timed_out.into_values() {
+            // An auto-delete queue ends with its last consumer.
             if self.base.ended {
                 return;
             }
@@ -64,10 +67,20 @@ impl QueueMachine {
         self.after_command(out);
     }
 
+    /// When a delivery times out, in milliseconds since 1970; `None` if it has no timeout.
+    fn timeout_due_ms(&self, unacked: &Unacked) -> Option<u64> {
+        if unacked.delivered_ms == 0 {
+            return None;
+        }
+        let timeout_ms = self.base.consumers.get(unacked.consumer).attach.timeout_ms;
+        Some(unacked.delivered_ms.saturating_add(timeout_ms))
+    }
+
     /// Cancels a consumer, and requeues the messages that it has held for too long.
     fn cancel_timed_out(&mut self, slot: u32, out: &mut Vec<Effect>) {
         let consumer = self.base.consumers.get(slot);
-        let latest_ms = self.base.now_ms - consumer.attach.timeout_ms.min(self.base.now_ms);
+        // Deliveries up to this time have timed out.
+        let latest_ms = self.base.now_ms.saturating_sub(consumer.attach.timeout_ms);
         if !consumer.cancelled {
             out.push(Effect::ConsumerTimedOut {
                 session: self.base.sessions[consumer.session].id,
@@ -87,31 +100,27 @@ impl QueueMachine {
 
     /// Reports a session's overdue messages again, for a resync.
     pub(super) fn repeat_overdue(&self, slot: u32, out: &mut Vec<Effect>) {
-        if !(1..=self.base.now_ms.saturating_add(GRACE_MS)).contains(&self.next_timeout_ms) {
+        // While a message is overdue, the next timeout is at most a grace period away.
+        let now_ms = self.base.now_ms;
+        if self.next_timeout_ms == 0 || self.next_timeout_ms > now_ms.saturating_add(GRACE_MS) {
             return;
         }
         for (seq, unacked) in self.unacked.iter() {
-            if unacked.session == slot && unacked.delivered_ms > 0 {
-                let consumer = self.base.consumers.get(unacked.consumer);
-                if consumer.is_link()
-                    && unacked
-                        .delivered_ms
-                        .saturating_add(consumer.attach.timeout_ms)
-                        <= self.base.now_ms
-                {
-                    self.report_overdue(seq, unacked, out);
-                }
+            if unacked.session == slot
+                && self
+                    .timeout_due_ms(unacked)
+                    .is_some_and(|due_ms| due_ms <= now_ms)
+                && self.base.consumers.get(unacked.consumer).is_link()
+            {
+                self.report_overdue(seq, unacked, out);
             }
         }
     }
 
+    /// Tells the session that holds the message with this number to release it.
     fn report_overdue(&self, message: u64, unacked: &Unacked, out: &mut Vec<Effect>) {
-        let consumer = self.base.consumers.get(unacked.consumer).attach.consumer;
-        self.base.reply(
-            unacked.session,
-            0,
-            ReplyKind::Overdue(queue::Overdue { consumer, message }),
-            out,
-        );
+        let consumer = self.consumer_number(unacked);
+        let notice = ReplyKind::Overdue(queue::Overdue { consumer, message });
+        self.base.notify(unacked.session, notice, out);
     }
 }

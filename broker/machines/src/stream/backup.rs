@@ -1,8 +1,9 @@
-//! Reads a stream's backup snapshot: its messages, an entry at a time, and then what it knows by
-//! name.
+//! Reads a stream's backup snapshot: first its messages, one log entry at a time, and then its
+//! producers' publishing ids and its stored offsets.
 
 use std::task::{Poll, ready};
 
+use bytes::Bytes;
 use prost::Message as _;
 use warren_proto::backup::Part;
 use warren_proto::queue::{NamedNumber, Restore, SavedNames};
@@ -14,66 +15,118 @@ use crate::backup::Position;
 use crate::base::ClockLag;
 use crate::base::backup::{BackupReader, NO_MESSAGE, OpenPart, ReadEntry};
 
-/// A [`Position::index`] from here on is no log index, but counts the records with names.
-const NAMES: u64 = 1 << 63;
+/// A [`Position::index`] from this value on is no log index, but counts the records with names.
+const FIRST_NAMES_INDEX: u64 = 1 << 63;
 /// The most names in one record.
-const NAMES_MAX: usize = 1_000;
+const NAMES_PER_RECORD: usize = 1_000;
 
+/// Reads a closed backup snapshot of a stream, part by part.
 pub(super) struct StreamReader {
     stream: Stream,
     clock_lag: ClockLag,
-    names: Vec<SavedNames>,
-    /// What to copy next, and the offset of its first message.
-    index: Option<u64>,
-    offset: u64,
+    /// The records that follow the messages.
+    name_records: Vec<SavedNames>,
+    /// What to copy next: a log index, or [`FIRST_NAMES_INDEX`] plus a position in `name_records`.
+    /// `None` at the end.
+    next_index: Option<u64>,
+    /// The offset that the next message gets in the backup.
+    next_offset: u64,
     part: OpenPart,
 }
 
 impl StreamReader {
+    /// Returns a reader at the start of `snapshot`.
     pub(super) fn new(snapshot: &StreamMachine) -> Self {
-        let records = |names: &Names| {
-            let all = Vec::from_iter(names.iter().map(|(name, number)| NamedNumber {
-                name: name.into(),
-                number,
-            }));
-            Vec::from_iter(all.chunks(NAMES_MAX).map(<[_]>::to_vec))
-        };
-        let sequences = records(&snapshot.sequences)
-            .into_iter()
-            .map(|sequences| SavedNames {
-                sequences,
+        let mut name_records = Vec::new();
+        for sequences in named_numbers(&snapshot.sequences).chunks(NAMES_PER_RECORD) {
+            name_records.push(SavedNames {
+                sequences: sequences.to_vec(),
                 offsets: Vec::new(),
             });
-        let offsets = records(&snapshot.offsets)
-            .into_iter()
-            .map(|offsets| SavedNames {
+        }
+        for offsets in named_numbers(&snapshot.offsets).chunks(NAMES_PER_RECORD) {
+            name_records.push(SavedNames {
                 sequences: Vec::new(),
-                offsets,
+                offsets: offsets.to_vec(),
             });
+        }
+
         let stream = snapshot.stream.clone();
-        let offset = snapshot.stream.first();
-        let index = stream.entry_before(offset).map(|(index, _)| index);
+        let first_offset = stream.first();
         Self {
+            next_index: stream.entry_before(first_offset).map(|(index, _)| index),
+            next_offset: first_offset,
             stream,
             clock_lag: snapshot.base.clock_lag,
-            names: sequences.chain(offsets).collect(),
-            index,
-            offset,
+            name_records,
             part: OpenPart::default(),
         }
     }
 
-    /// The index for the record with names at this position, if there is one.
-    fn names_at(&self, at: u64) -> Option<u64> {
-        (at < self.names.len() as u64).then_some(NAMES + at)
+    /// The value of `next_index` for the record at this position in `name_records`; `None` if there
+    /// is no such record.
+    fn names_index(&self, position: u64) -> Option<u64> {
+        (position < self.name_records.len() as u64).then_some(FIRST_NAMES_INDEX + position)
     }
+
+    /// Adds an encoded [`SavedNames`] to the open part, as a record without messages.
+    fn copy_names(&mut self, encoded: Vec<u8>) {
+        self.part.bytes += encoded.len();
+        let state = Restore {
+            own: encoded.into(),
+            messages: Some(0),
+            ..Restore::default()
+        };
+        self.part.push(state, NO_MESSAGE);
+    }
+
+    /// Adds the stream's messages in the log entry at `index` to the open part.
+    fn copy_entry(&mut self, index: u64, entry_time_ms: u64, payload: &Bytes) {
+        let times = MessageTimes::of(payload, entry_time_ms);
+        for span in self.stream.message_spans(index, payload) {
+            let is_lost = span.len == 0;
+            if is_lost {
+                continue;
+            }
+
+            let time_ms = times.at(span.start);
+            let mut state = Restore {
+                offset: self.next_offset,
+                time_ms,
+                ..Restore::default()
+            };
+            // These two fields are left out where they have their usual meaning.
+            if span.messages != 1 {
+                state.messages = Some(span.messages);
+            }
+            let age_start_ms = self.clock_lag.age_start_ms(time_ms);
+            if age_start_ms > time_ms {
+                state.age_start_ms = age_start_ms;
+            }
+
+            self.part.push(state, span.payload(payload));
+            self.next_offset += u64::from(span.messages);
+        }
+    }
+}
+
+/// All names with their numbers, the least recently written first.
+fn named_numbers(names: &Names) -> Vec<NamedNumber> {
+    names
+        .iter()
+        .map(|(name, number)| NamedNumber {
+            name: name.into(),
+            number,
+        })
+        .collect()
 }
 
 impl BackupReader for StreamReader {
     fn seek(&mut self, to: Position) -> bool {
-        if (to.messages, to.index) > (self.part.position.messages, self.part.position.index) {
-            self.index = Some(to.index);
-            self.offset = self.stream.first() + to.messages;
+        let current = self.part.position;
+        if (to.messages, to.index) > (current.messages, current.index) {
+            self.next_index = Some(to.index);
+            self.next_offset = self.stream.first() + to.messages;
             self.part = OpenPart::at(to);
         }
         self.part.position == to
@@ -82,60 +135,32 @@ impl BackupReader for StreamReader {
     fn take_part(
         &mut self,
         bytes: usize,
-        entry: &mut ReadEntry<'_>,
+        read_entry: &mut ReadEntry<'_>,
     ) -> Poll<Option<(Part, Option<Position>)>> {
         while self.part.bytes < bytes
-            && let Some(index) = self.index
+            && let Some(index) = self.next_index
         {
-            if let Some(at) = index.checked_sub(NAMES) {
-                let Some(own) = self.names.get(at as usize).map(SavedNames::encode_to_vec) else {
+            if let Some(position) = index.checked_sub(FIRST_NAMES_INDEX) {
+                let Some(record) = self.name_records.get(position as usize) else {
                     return Poll::Ready(None);
                 };
-                self.part.bytes += own.len();
-                self.part.push(
-                    Restore {
-                        own: own.into(),
-                        messages: Some(0),
-                        ..Restore::default()
-                    },
-                    NO_MESSAGE,
-                );
-                self.index = self.names_at(at + 1);
+                self.copy_names(record.encode_to_vec());
+                self.next_index = self.names_index(position + 1);
                 continue;
             }
+
             // A restored stream has no gaps, so the offsets behind a lost entry move up.
-            let read = if self.stream.is_lost(index) {
-                Some(Default::default())
-            } else {
-                ready!(entry(index))
-            };
-            let Some((time_ms, payload)) = read else {
-                return Poll::Ready(None);
-            };
-            let times = MessageTimes::of(&payload, time_ms);
-            for span in self
-                .stream
-                .message_spans(index, &payload)
-                .into_iter()
-                .filter(|span| span.len > 0)
-            {
-                let time_ms = times.at(span.start);
-                let messages = Some(span.messages).filter(|messages| *messages != 1);
-                let mut state = Restore {
-                    offset: self.offset,
-                    time_ms,
-                    messages,
-                    ..Restore::default()
+            if !self.stream.is_lost(index) {
+                let Some((time_ms, payload)) = ready!(read_entry(index)) else {
+                    return Poll::Ready(None);
                 };
-                let age_start_ms = self.clock_lag.age_start_ms(time_ms);
-                if age_start_ms > time_ms {
-                    state.age_start_ms = age_start_ms;
-                }
-                self.part.push(state, span.payload(&payload));
-                self.offset += u64::from(span.messages);
+                self.copy_entry(index, time_ms, &payload);
             }
-            self.index = self.stream.entry_after(index).or_else(|| self.names_at(0));
+            self.next_index = self
+                .stream
+                .entry_after(index)
+                .or_else(|| self.names_index(0));
         }
-        Poll::Ready(Some(self.part.finish(self.index)))
+        Poll::Ready(Some(self.part.finish(self.next_index)))
     }
 }

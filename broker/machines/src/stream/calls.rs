@@ -15,21 +15,24 @@ use crate::base::{Effect, Leaving};
 /// The most names that one answer to a [`Query`] has.
 const PAGE_LEN: usize = 2_000;
 
-/// What an operator's verb asks a stream's leader.
+/// An operator's question to a stream's leader. Question and answer travel as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Query {
-    /// The next offset: a number.
+    /// Asks for the offset that the next message gets. The answer is a number.
     Next,
-    /// The stored offsets, or the producers' sequences, after this name: a [`Page`].
+    /// Asks for the stored offsets after this name, or from the first. The answer is a [`Page`].
     Offsets(Option<String>),
+    /// Asks for the producers' highest publishing ids after this name, or from the first. The
+    /// answer is a [`Page`].
     Sequences(Option<String>),
-    /// The [`Groups`].
+    /// Asks for the consumer groups. The answer is [`Groups`].
     Groups,
 }
 
-/// Some names with their numbers, in alphabetical order. It is empty if no name follows.
+/// One page of a stream's stored offsets, or of its producers' publishing ids.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Page {
+    /// The names with their numbers, in alphabetical order. Empty after the last page.
     pub names: Vec<(String, u64)>,
     /// How many names the stream has forgotten because it had too many.
     pub dropped: u64,
@@ -39,7 +42,8 @@ pub struct Page {
 pub type Groups = BTreeMap<String, Group>;
 
 impl StreamMachine {
-    /// Makes the change that the session in this slot asks for.
+    /// Makes the change that the session in `slot` asks for, if its request is one that changes
+    /// anything. `names_bytes` is the memory that the stored offsets may take.
     pub(super) fn apply_request(
         &mut self,
         slot: u32,
@@ -77,7 +81,8 @@ impl StreamMachine {
         }
     }
 
-    /// Answers a request from the present state, if it has an answer.
+    /// Answers a request from the present state. Storing an offset and releasing a turn have no
+    /// answer.
     pub(super) fn answer_request(
         &self,
         slot: u32,
@@ -89,12 +94,11 @@ impl StreamMachine {
             Kind::StoreOffset(_) | Kind::Release(_) => return,
             Kind::QueryOffset(name) | Kind::ResetOffset(name) => self.offsets.get(name),
             Kind::QuerySequence(name) => self.sequences.get(name),
-            Kind::Resolve(from) => offset(self.resolve_for_chunk_reader(Some(from))),
-            Kind::Activate(name) => self
-                .groups
-                .by_name
-                .get(name)
-                .map(|group| group.members.len() as u64),
+            Kind::Resolve(from) => start_offset(self.resolve_for_chunk_reader(Some(from))),
+            Kind::Activate(name) => {
+                let group = self.groups.by_name.get(name);
+                group.map(|group| group.members.len() as u64)
+            }
             Kind::Truncate(_) => None,
         };
         let answer = StreamAnswer {
@@ -103,24 +107,21 @@ impl StreamMachine {
             last: self.stream.last(),
             next: self.stream.next(),
         };
-        self.base.reply(
-            slot,
-            seq,
-            ReplyKind::Answer(answer.encode_to_vec().into()),
-            out,
-        );
+        let reply = ReplyKind::Answer(answer.encode_to_vec().into());
+        self.base.reply(slot, seq, reply, out);
     }
 
-    /// Where a reader of chunks starts. Unlike other readers, it does not wait for an offset beyond
-    /// the end.
+    /// Converts a start position to an offset for a reader of the stream protocol, which gets whole
+    /// chunks. Unlike other readers, it does not wait for an offset beyond the end of the stream.
     pub(super) fn resolve_for_chunk_reader(&self, from: Option<&StreamFrom>) -> StreamFrom {
-        let from = self.stream.resolve(from, self.base.now_ms);
-        StreamFrom {
-            at: offset(from).map(|offset| At::Offset(offset.min(self.stream.next()))),
-            ..from
+        let mut start = self.stream.resolve(from, self.base.now_ms);
+        if let Some(At::Offset(offset)) = &mut start.at {
+            *offset = self.stream.next().min(*offset);
         }
+        start
     }
 
+    /// Answers an operator's question, as JSON.
     pub(super) fn answer_query(&self, query: &Query) -> serde_json::Result<String> {
         let (names, after) = match query {
             Query::Next => return serde_json::to_string(&self.stream.next()),
@@ -135,7 +136,8 @@ impl StreamMachine {
     }
 }
 
-fn offset(from: StreamFrom) -> Option<u64> {
+/// The offset of a start position; `None` if the position is not given as an offset.
+fn start_offset(from: StreamFrom) -> Option<u64> {
     if let Some(At::Offset(offset)) = from.at {
         Some(offset)
     } else {

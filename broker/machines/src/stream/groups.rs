@@ -6,7 +6,8 @@
 //!            └──────────────────────────────────────┴────────────────────────────────────────────────┴────────┘
 //! ```
 //!
-//! The member that is due is number `partition`, or 0, modulo the number of members, in the order
+//! A *turn* is the time for which one member is active. The member that is due is the one at the
+//! position `partition` (0 without one) modulo the number of members, in the order
 //! of their arrival. No other member gets a turn before the active one has released its own or has
 //! ended, so its last stored offset is in the log by then.
 
@@ -26,99 +27,120 @@ type MemberId = (SessionId, u32);
 /// One consumer group. It ends with its last member.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Group {
-    /// In the order of their arrival.
+    /// The members in the order of their arrival.
     pub members: Vec<MemberId>,
+    /// The stream's position among the partitions of a super stream, as the first member gave it.
     pub partition: Option<u32>,
+    /// The member that gets the messages. It is `None` only while a command is applied.
     pub active: Option<MemberId>,
-    /// The number of the active member's turn, and whether it has to step down.
+    /// The number of the active member's turn.
     turn: u64,
+    /// Whether the active member was told to step down.
     is_over: bool,
 }
 
+/// All consumer groups of a stream.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ConsumerGroups {
     pub(super) by_name: BTreeMap<String, Group>,
-    /// The groups that the current command has changed.
+    /// The names of the groups that the current command has changed.
     #[serde(skip)]
     changed: BTreeSet<String>,
 }
 
 impl ConsumerGroups {
+    /// Adds a consumer to the group that `member` names, and creates the group if it is new.
     pub(super) fn join(&mut self, id: MemberId, member: &Member) {
-        let new = || Group {
-            partition: member.partition,
-            ..Group::default()
-        };
-        self.by_name
+        let group = self
+            .by_name
             .entry(member.group.clone())
-            .or_insert_with(new)
-            .members
-            .push(id);
+            .or_insert_with(|| Group {
+                partition: member.partition,
+                ..Group::default()
+            });
+        group.members.push(id);
         self.changed.insert(member.group.clone());
     }
 
+    /// Removes a consumer from the group with this name.
     pub(super) fn leave(&mut self, id: MemberId, name: &str) {
         let Some(group) = self.by_name.get_mut(name) else {
             return;
         };
         group.members.retain(|member| *member != id);
-        group.active.take_if(|active| *active == id);
+        if group.active == Some(id) {
+            group.active = None;
+        }
         self.changed.insert(name.to_owned());
     }
 
-    /// The member has stepped down from the turn with this number. A late or repeated release
-    /// changes nothing.
+    /// Records that a member has stepped down from the turn with this number. A late or repeated
+    /// release changes nothing.
     pub(super) fn release(&mut self, id: MemberId, name: &str, turn: u64) {
-        if let Some(group) = self
-            .by_name
-            .get_mut(name)
-            .filter(|group| group.is_over && group.turn == turn)
-        {
-            group.active.take_if(|active| *active == id);
-            self.changed.insert(name.to_owned());
+        let Some(group) = self.by_name.get_mut(name) else {
+            return;
+        };
+        if !group.is_over || group.turn != turn {
+            return;
         }
+        if group.active == Some(id) {
+            group.active = None;
+        }
+        self.changed.insert(name.to_owned());
     }
 
-    /// Begins and ends turns in the groups that have changed.
+    /// Begins and ends turns in the groups that have changed, and removes those without members.
     #[inline]
     pub(super) fn update_turns(&mut self, out: &mut Vec<Effect>) {
         while let Some(name) = self.changed.pop_first() {
-            let Some(group) = self
-                .by_name
-                .get_mut(&name)
-                .filter(|group| !group.members.is_empty())
-            else {
-                self.by_name.remove(&name);
+            let Some(group) = self.by_name.get_mut(&name) else {
                 continue;
             };
-            let due = group.members[group.partition.unwrap_or(0) as usize % group.members.len()];
-            match group.active {
-                None => {
-                    (group.active, group.turn, group.is_over) = (Some(due), group.turn + 1, false)
-                }
-                Some(active) if active != due && !group.is_over => group.is_over = true,
-                Some(_) => continue,
+            if group.members.is_empty() {
+                self.by_name.remove(&name);
+            } else {
+                group.update_turn(out);
             }
-            group.notify_active(out);
         }
     }
 
-    /// Whether groups from a snapshot have the consumers that have joined them, and each has an
-    /// active one.
+    /// Checks groups from a snapshot: each has an active member, and all its members are consumers
+    /// that have joined it.
     pub(super) fn is_valid(&self, base: &Base) -> bool {
         self.by_name.iter().all(|(name, group)| {
-            let has_joined = |(session, consumer): &MemberId| {
-                group_name(base, (*session, *consumer)) == Some(name)
-            };
-            let is_active = group
+            let has_active = group
                 .active
                 .is_some_and(|active| group.members.contains(&active));
-            is_active && group.turn <= NUMBER_MAX && group.members.iter().all(has_joined)
+            let have_joined = group
+                .members
+                .iter()
+                .all(|id| group_name(base, *id) == Some(name));
+            has_active && have_joined && group.turn <= NUMBER_MAX
         })
     }
 }
 
 impl Group {
+    /// Activates the member that is due if none is active, or asks the active one to step down if
+    /// another is due. The group must have members.
+    fn update_turn(&mut self, out: &mut Vec<Effect>) {
+        let position = self.partition.unwrap_or(0) as usize % self.members.len();
+        let due = self.members[position];
+        match self.active {
+            None => {
+                self.active = Some(due);
+                self.turn += 1;
+                self.is_over = false;
+                self.notify_active(out);
+            }
+            Some(active) if active != due && !self.is_over => {
+                self.is_over = true;
+                self.notify_active(out);
+            }
+            Some(_) => {}
+        }
+    }
+
     /// Tells the active member, if there is one, the number of its turn and whether it has to step
     /// down.
     pub(super) fn notify_active(&self, out: &mut Vec<Effect>) {
@@ -136,6 +158,8 @@ impl Group {
 }
 
 /// The name of a consumer's group; `None` if the consumer has none, or has ended.
-pub(super) fn group_name(base: &Base, (session, consumer): MemberId) -> Option<&str> {
-    Some(&base.attached(session, consumer)?.member.as_ref()?.group)
+pub(super) fn group_name(base: &Base, id: MemberId) -> Option<&str> {
+    let (session, consumer) = id;
+    let member = base.attached(session, consumer)?.member.as_ref()?;
+    Some(&member.group)
 }

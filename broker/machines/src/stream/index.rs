@@ -35,7 +35,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 /// The default size at which a new segment starts.
 const SEGMENT_BYTES: u64 = 500_000_000;
 
-/// The skipped publishes of an entry that is lost: all of them.
+/// The value in [`Stream::skipped`] that marks a lost entry: all its publishes are skipped.
 const LOST: [NumberRange; 1] = [NumberRange {
     first: 0,
     len: u32::MAX,
@@ -66,6 +66,7 @@ impl Chunk {
         span.is_some_and(|span| span < CHUNK_SPAN) && self.bytes < CHUNK_BYTES
     }
 
+    /// Whether the log entry at `index` holds messages of this chunk.
     fn holds(&self, index: u64) -> bool {
         let bit = index.checked_sub(self.first_index);
         bit.is_some_and(|bit| bit < CHUNK_SPAN && self.entries & (1 << bit) != 0)
@@ -73,16 +74,22 @@ impl Chunk {
 
     /// The indexes of the chunk's entries, as ascending ranges.
     fn ranges(self) -> impl Iterator<Item = Range<u64>> {
-        let mut left = self.entries;
+        let mut bits = self.entries;
         std::iter::from_fn(move || {
-            let first = (left != 0).then(|| left.trailing_zeros())?;
-            let len = (left >> first).trailing_ones();
-            left &= u64::MAX.checked_shl(first + len).unwrap_or(0);
+            if bits == 0 {
+                return None;
+            }
+            // Find the lowest run of set bits, and clear it.
+            let first = bits.trailing_zeros();
+            let len = (bits >> first).trailing_ones();
+            bits &= u64::MAX.checked_shl(first + len).unwrap_or(0);
+
             let start = self.first_index + u64::from(first);
             Some(start..start + u64::from(len))
         })
     }
 
+    /// The indexes of the chunk's entries, ascending.
     fn indexes(self) -> impl Iterator<Item = u64> {
         self.ranges().flatten()
     }
@@ -96,11 +103,13 @@ impl Chunk {
 /// A publish payload in a log entry that is part of the stream: one message, or a bundle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// Where it is in the entry's payload, in bytes. The length is 0 if it is lost.
+    /// Where the publish payload begins in the entry's payload, in bytes.
     pub start: u32,
+    /// The length of the publish payload in bytes; 0 if it is lost.
     pub len: u32,
-    /// How many offsets the entry's earlier spans take, and how many this one does.
+    /// How many stream offsets the entry's earlier spans take.
     pub before: u64,
+    /// How many stream offsets this span takes: one for each of its messages.
     pub messages: u32,
     /// How many of a bundle's first messages were duplicates. They are not among `messages`.
     duplicates: u32,
@@ -113,8 +122,8 @@ impl Span {
         self.before + u64::from(self.messages)
     }
 
-    /// The publish payload without the duplicates, from the payload of the entry in which the span
-    /// was found.
+    /// Cuts the span's publish payload out of `entry`, the payload of its log entry, and removes a
+    /// bundle's duplicates from it.
     #[inline]
     pub fn payload(&self, entry: &Bytes) -> Bytes {
         let whole = entry.slice(self.start as usize..self.start as usize + self.len as usize);
@@ -138,13 +147,15 @@ pub(super) struct Dropped {
 /// The accepted messages of the entry that is being applied.
 #[derive(Clone, Debug, Default)]
 struct CurrentEntry {
+    /// The entry's log index.
     index: u64,
     /// The byte offsets of the accepted messages' publish payloads in the entry, ascending.
     accepted: Vec<u32>,
-    /// The number of offsets that they take.
+    /// The number of stream offsets that the accepted messages take.
     messages: u64,
     /// The original time of the last accepted message, if it comes from a backup.
     restored_ms: Option<u64>,
+    /// Total size of the accepted publish payloads, in bytes.
     bytes: u64,
 }
 
@@ -166,7 +177,7 @@ pub struct Stream {
     skipped: BTreeMap<u64, Vec<NumberRange>>,
     /// The number of lost messages in each chunk that has any, by its first index.
     missing: BTreeMap<u64, u64>,
-    /// The ranges that no replica has of the payloads of these entries.
+    /// The byte ranges of entries' payloads that no replica has, by the entry's index.
     holes: BTreeMap<u64, Vec<Range<usize>>>,
     /// How many of a bundle's first messages were duplicates, by its entry's index and its place in
     /// that entry.
@@ -175,9 +186,10 @@ pub struct Stream {
     /// How many messages of the last bundle follow its first one; 0 if the last message is in no
     /// bundle.
     #[serde(skip)]
-    last_rest: u32,
+    last_bundle_tail: u32,
     #[serde(skip)]
     current: CurrentEntry,
+    /// The indexes of the entries of dropped chunks, until they are taken.
     #[serde(skip)]
     freed: Vec<u64>,
 }
@@ -186,11 +198,17 @@ impl Stream {
     /// The offset of the oldest message; [`Stream::next`] if the stream is empty.
     #[inline]
     pub fn first(&self) -> u64 {
-        self.chunks
-            .front()
-            .map_or(self.next - self.current.messages, |chunk| {
-                chunk.first_offset
-            })
+        match self.chunks.front() {
+            Some(chunk) => chunk.first_offset,
+            None => self.chunks_end(),
+        }
+    }
+
+    /// The offset after the last message that is in a chunk. The messages of the entry that is
+    /// being applied are not in a chunk yet.
+    #[inline]
+    fn chunks_end(&self) -> u64 {
+        self.next - self.current.messages
     }
 
     /// The offset that the next message gets.
@@ -203,11 +221,11 @@ impl Stream {
     /// stream is empty.
     pub fn last(&self) -> u64 {
         self.next
-            .saturating_sub(1 + u64::from(self.last_rest))
+            .saturating_sub(1 + u64::from(self.last_bundle_tail))
             .max(self.first())
     }
 
-    /// The number of messages.
+    /// The number of messages, without the lost ones.
     #[inline]
     pub fn len(&self) -> u64 {
         self.next - self.first() - self.missing.values().sum::<u64>()
@@ -238,6 +256,7 @@ impl Stream {
             + self.duplicates.len() * TREE_ENTRY * 2
     }
 
+    /// Begins the log entry at `index`.
     pub(super) fn open_entry(&mut self, index: u64) {
         assert!(
             self.current.accepted.is_empty(),
@@ -246,16 +265,21 @@ impl Stream {
         self.current.index = index;
     }
 
-    /// Adds a publish payload of the entry that is being applied. It has `messages`, at least one,
-    /// after its `duplicates`.
+    /// Adds a publish payload of the entry that is being applied. The payload begins with
+    /// `duplicates` messages that are left out, followed by `messages` new ones.
     #[inline]
     pub(super) fn append(&mut self, log_ref: LogRef, messages: u32, duplicates: u32) {
+        assert!(messages > 0, "an accepted publish payload takes an offset");
+        assert_eq!(
+            log_ref.index, self.current.index,
+            "a message belongs to the entry that is being applied"
+        );
         self.current.accepted.push(log_ref.offset);
         self.current.messages += u64::from(messages);
         self.current.bytes += u64::from(log_ref.len);
         self.current.restored_ms = None;
         self.next += u64::from(messages);
-        self.last_rest = messages - 1;
+        self.last_bundle_tail = messages - 1;
         if duplicates > 0 {
             self.duplicates
                 .insert((log_ref.index, log_ref.offset), duplicates);
@@ -294,38 +318,30 @@ impl Stream {
         self.apply_retention(base)
     }
 
+    /// Moves the accepted messages of the current entry into the last chunk, or into a new one.
     fn add_entry(&mut self, payload: &[u8], config: &Config, now_ms: u64) {
+        self.record_skipped(payload);
         let index = self.current.index;
-        let mut accepted = self.current.accepted.iter().peekable();
-        let mut skipped = Vec::new();
-        for ((offset, _), at) in publishes(payload).zip(0..) {
-            if accepted.next_if_eq(&&offset).is_none() {
-                NumberRange::push(&mut skipped, at);
-            }
-        }
-        assert!(
-            accepted.next().is_none(),
-            "entry {index} does not hold the messages that were accepted from it"
-        );
-        if !skipped.is_empty() {
-            self.skipped.insert(index, skipped);
-        }
-        let bytes = std::mem::take(&mut self.current.bytes);
-        let first_offset = self.next - std::mem::take(&mut self.current.messages);
+        let bytes = self.current.bytes;
+        let first_offset = self.chunks_end();
         self.current.accepted.clear();
-        let starts_segment =
-            self.segment_bytes >= config.settings.segment_bytes.unwrap_or(SEGMENT_BYTES);
+        self.current.messages = 0;
+        self.current.bytes = 0;
+
+        let segment_bytes_max = config.settings.segment_bytes.unwrap_or(SEGMENT_BYTES);
+        let starts_segment = self.segment_bytes >= segment_bytes_max;
         if starts_segment {
             self.segment_start = first_offset;
             self.segment_bytes = 0;
         }
         self.segment_bytes += bytes;
         self.bytes += bytes;
-        let time_ms = self.current.restored_ms.unwrap_or(now_ms);
-        let last_ms = self
-            .chunks
-            .back()
-            .map_or(time_ms, |chunk| chunk.last_ms.max(time_ms));
+
+        // The times of the chunks never descend, so that they can be searched.
+        let mut last_ms = self.current.restored_ms.unwrap_or(now_ms);
+        if let Some(last) = self.chunks.back() {
+            last_ms = last_ms.max(last.last_ms);
+        }
         match self.chunks.back_mut() {
             Some(chunk) if !starts_segment && chunk.has_room_for(index) => {
                 chunk.entries |= 1 << (index - chunk.first_index);
@@ -342,75 +358,99 @@ impl Stream {
         }
     }
 
+    /// Records which publishes in the current entry's `payload` were not accepted, so that readers
+    /// skip them.
+    fn record_skipped(&mut self, payload: &[u8]) {
+        let index = self.current.index;
+        let mut unmatched = self.current.accepted.as_slice();
+        let mut skipped = Vec::new();
+        for (position, (offset, _)) in (0..).zip(publishes(payload)) {
+            if unmatched.first() == Some(&offset) {
+                unmatched = &unmatched[1..];
+            } else {
+                NumberRange::push(&mut skipped, position);
+            }
+        }
+        assert!(
+            unmatched.is_empty(),
+            "entry {index} does not hold the messages that were accepted from it"
+        );
+        if !skipped.is_empty() {
+            self.skipped.insert(index, skipped);
+        }
+    }
+
+    /// Drops the oldest chunks while they are too old, or the stream is large enough without them.
     fn apply_retention(&mut self, base: &Base) -> Dropped {
         let mut dropped = Dropped::default();
-        while let Some(chunk) = self.chunks.front()
-            && chunk.first_offset < self.segment_start
-        {
-            let is_expired = self
-                .next_expiry_ms(base)
-                .is_some_and(|due_ms| due_ms <= base.now_ms);
-            let is_over_limit = base
-                .config
-                .settings
-                .bytes_max
-                .is_some_and(|max| self.bytes - chunk.bytes >= max);
-            let len = self.len();
-            let count = match (is_expired, is_over_limit) {
-                (true, _) => &mut dropped.expired,
-                (false, true) => &mut dropped.over_limit,
-                (false, false) => break,
-            };
-            self.drop_first_chunk();
-            *count += len - self.len();
+        while let Some(chunk) = self.first_droppable_chunk() {
+            let expiry_ms = self.next_expiry_ms(base);
+            let bytes_max = base.config.settings.bytes_max;
+            if expiry_ms.is_some_and(|expiry_ms| expiry_ms <= base.now_ms) {
+                dropped.expired += self.drop_first_chunk();
+            } else if bytes_max.is_some_and(|max| self.bytes - chunk.bytes >= max) {
+                dropped.over_limit += self.drop_first_chunk();
+            } else {
+                break;
+            }
         }
         dropped
     }
 
-    fn drop_first_chunk(&mut self) {
-        let Some(chunk) = self.chunks.pop_front() else {
-            return;
-        };
+    /// The oldest chunk, unless it is in the current segment, which retention always keeps.
+    fn first_droppable_chunk(&self) -> Option<&Chunk> {
+        let chunk = self.chunks.front()?;
+        (chunk.first_offset < self.segment_start).then_some(chunk)
+    }
+
+    /// Drops the oldest chunk, and frees its log entries. Returns how many messages it had, without
+    /// the lost ones.
+    fn drop_first_chunk(&mut self) -> u64 {
+        let offsets = self.chunk_len(0);
+        let chunk = self
+            .chunks
+            .pop_front()
+            .expect("the caller has seen a chunk");
+        let missing = self.missing.remove(&chunk.first_index).unwrap_or(0);
         self.bytes -= chunk.bytes;
-        self.missing.remove(&chunk.first_index);
-        self.holes.retain(|index, _| *index >= chunk.end_index());
         self.freed.extend(chunk.indexes());
+
+        let end_index = chunk.end_index();
+        self.holes.retain(|index, _| *index >= end_index);
         while let Some(first) = self.skipped.first_entry()
-            && *first.key() < chunk.end_index()
+            && *first.key() < end_index
         {
             first.remove();
         }
-        self.duplicates = self.duplicates.split_off(&(chunk.end_index(), 0));
+        self.duplicates = self.duplicates.split_off(&(end_index, 0));
+
         if self.chunks.len() * 4 < self.chunks.capacity() {
             self.chunks.shrink_to(self.chunks.len() * 2);
         }
+        offsets - missing
     }
 
-    /// When the next chunk becomes too old, in milliseconds since 1970.
+    /// When the oldest chunk becomes too old, in milliseconds since 1970. `None` if the stream has
+    /// no age limit, or no chunk may be dropped.
     pub(super) fn next_expiry_ms(&self, base: &Base) -> Option<u64> {
-        let chunk = self
-            .chunks
-            .front()
-            .filter(|chunk| chunk.first_offset < self.segment_start)?;
-        base.clock_lag
-            .age_start_ms(chunk.last_ms)
-            .checked_add(base.config.settings.age_max_ms?)
+        let chunk = self.first_droppable_chunk()?;
+        let age_max_ms = base.config.settings.age_max_ms?;
+        let age_start_ms = base.clock_lag.age_start_ms(chunk.last_ms);
+        age_start_ms.checked_add(age_max_ms)
     }
 
     /// Drops the chunks that end at or before this offset. Returns how many messages they had.
     pub(super) fn truncate(&mut self, before: u64) -> u64 {
-        let len = self.len();
-        while self
-            .chunks
-            .front()
-            .is_some_and(|chunk| chunk.first_offset + self.chunk_len(0) <= before)
+        let mut dropped = 0;
+        while let Some(chunk) = self.chunks.front()
+            && chunk.first_offset + self.chunk_len(0) <= before
         {
-            self.drop_first_chunk();
+            dropped += self.drop_first_chunk();
         }
-        len - self.len()
+        dropped
     }
 
-    /// Removes all messages.
+    /// Removes all messages. The offsets continue.
     pub(super) fn clear(&mut self) {
         while !self.chunks.is_empty() {
             self.drop_first_chunk();
@@ -424,28 +464,34 @@ impl Stream {
         self.segment_bytes = 0;
     }
 
-    /// Converts a requested start position to an offset.
+    /// Converts a requested start position to an offset. Without a position, a reader starts at the
+    /// next message.
     pub(super) fn resolve(&self, from: Option<&StreamFrom>, now_ms: u64) -> StreamFrom {
-        let mut not_before_ms = 0;
-        let mut not_before = |time_ms: u64| {
-            let at = self.chunks.partition_point(|chunk| chunk.last_ms < time_ms);
-            match self.chunks.get(at) {
-                Some(chunk) => {
-                    not_before_ms = time_ms;
-                    chunk.first_offset
-                }
-                // Messages of the current entry are not in a chunk yet; their time is `now_ms`.
-                None if time_ms <= now_ms => self.next - self.current.messages,
-                None => self.next,
-            }
-        };
         let offset = match from.and_then(|from| from.at) {
             None | Some(At::Next(_)) => self.next,
             Some(At::First(_)) => self.first(),
             Some(At::Last(_)) => self.last(),
             Some(At::Offset(offset)) => offset.max(self.first()),
-            Some(At::TimeMs(time_ms)) => not_before(time_ms),
-            Some(At::AgeMs(age_ms)) => not_before(now_ms.saturating_sub(age_ms)),
+            Some(At::TimeMs(time_ms)) => return self.resolve_time(time_ms, now_ms),
+            Some(At::AgeMs(age_ms)) => {
+                return self.resolve_time(now_ms.saturating_sub(age_ms), now_ms);
+            }
+        };
+        StreamFrom {
+            at: Some(At::Offset(offset)),
+            not_before_ms: 0,
+        }
+    }
+
+    /// The start position for a reader that wants the messages from `time_ms` on.
+    fn resolve_time(&self, time_ms: u64, now_ms: u64) -> StreamFrom {
+        let at = self.chunks.partition_point(|chunk| chunk.last_ms < time_ms);
+        let (offset, not_before_ms) = match self.chunks.get(at) {
+            // The chunk may begin with older messages, which the reader has to skip.
+            Some(chunk) => (chunk.first_offset, time_ms),
+            // Messages of the current entry are not in a chunk yet; their time is `now_ms`.
+            None if time_ms <= now_ms => (self.chunks_end(), 0),
+            None => (self.next, 0),
         };
         StreamFrom {
             at: Some(At::Offset(offset)),
@@ -453,6 +499,8 @@ impl Stream {
         }
     }
 
+    /// The position in `chunks` of the last chunk that begins at or before the log entry at
+    /// `index`.
     fn chunk_of_index(&self, index: u64) -> Option<usize> {
         self.chunks
             .partition_point(|chunk| chunk.first_index <= index)
@@ -470,6 +518,7 @@ impl Stream {
         self.chunks.iter().flat_map(|chunk| chunk.ranges())
     }
 
+    /// Returns the indexes of the log entries whose chunks were dropped since the previous call.
     pub(super) fn take_freed(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.freed)
     }
@@ -481,10 +530,10 @@ impl Stream {
         if offset < self.first() || offset >= self.next {
             return None;
         }
-        let at = self
+        let after = self
             .chunks
             .partition_point(|chunk| chunk.first_offset <= offset);
-        let chunk = self.chunks.get(at.checked_sub(1)?)?;
+        let chunk = self.chunks.get(after.checked_sub(1)?)?;
         Some((chunk.first_index, chunk.first_offset))
     }
 
@@ -511,64 +560,90 @@ impl Stream {
         }
     }
 
+    /// Whether all these byte ranges of the entry at `index` are recorded as lost.
     pub(super) fn knows_holes(&self, index: u64, holes: &[Range<usize>]) -> bool {
         self.holes
             .get(&index)
             .is_some_and(|known| holes.iter().all(|hole| known.contains(hole)))
     }
 
-    /// The number of offsets in the chunk at this position.
+    /// The number of offsets in the chunk at this position in `chunks`, lost messages included.
     fn chunk_len(&self, at: usize) -> u64 {
-        let end = self.next - self.current.messages;
-        self.chunks
-            .get(at + 1)
-            .map_or(end, |next| next.first_offset)
-            - self.chunks[at].first_offset
+        let end = match self.chunks.get(at + 1) {
+            Some(next) => next.first_offset,
+            None => self.chunks_end(),
+        };
+        end - self.chunks[at].first_offset
     }
 
     /// Finds out how many messages the chunks with holes or with `lost` entries lack, by counting
-    /// those that are left. `lost` is ascending, and `read` returns an entry's payload.
+    /// those that are left. `lost` has log indexes, ascending. `read` returns an entry's payload; a
+    /// chunk is left out if one of its entries cannot be read.
     pub fn count_missing(
         &self,
         lost: &[u64],
         mut read: impl FnMut(u64) -> Option<Bytes>,
     ) -> Vec<MessagesLost> {
-        let damaged = lost.iter().chain(self.holes.keys());
-        let chunks: BTreeSet<usize> = damaged
+        let damaged_entries = lost.iter().chain(self.holes.keys());
+        let damaged_chunks: BTreeSet<usize> = damaged_entries
             .filter_map(|index| self.chunk_of_index(*index))
             .collect();
-        let count = |at: usize| {
+
+        let mut counts = Vec::new();
+        for at in damaged_chunks {
             let chunk = self.chunks[at];
-            let mut messages = self.chunk_len(at);
-            for index in chunk
-                .indexes()
-                .filter(|index| lost.binary_search(index).is_err() && !self.is_lost(*index))
-            {
-                let intact = self
-                    .message_spans(index, &read(index)?)
-                    .into_iter()
-                    .filter(|span| span.len > 0);
-                messages -= intact.map(|span| u64::from(span.messages)).sum::<u64>();
+            if let Some(intact) = self.count_intact(chunk, lost, &mut read) {
+                counts.push(MessagesLost {
+                    index: chunk.first_index,
+                    messages: self.chunk_len(at) - intact,
+                });
             }
-            Some(MessagesLost {
-                index: chunk.first_index,
-                messages,
-            })
-        };
-        chunks.into_iter().filter_map(count).collect()
+        }
+        counts
     }
 
-    /// Records that the chunk with the entry at `index` lacks this many messages. Returns how many
-    /// of them are new.
+    /// Counts a chunk's messages that are neither in a lost entry nor in a hole. Returns `None` if
+    /// `read` fails for another entry.
+    fn count_intact(
+        &self,
+        chunk: Chunk,
+        lost: &[u64],
+        read: &mut impl FnMut(u64) -> Option<Bytes>,
+    ) -> Option<u64> {
+        let mut intact = 0;
+        for index in chunk.indexes() {
+            if lost.binary_search(&index).is_ok() || self.is_lost(index) {
+                continue;
+            }
+            let payload = read(index)?;
+            for span in self.message_spans(index, &payload) {
+                if span.len > 0 {
+                    intact += u64::from(span.messages);
+                }
+            }
+        }
+        Some(intact)
+    }
+
+    /// Records that the chunk with the entry at `index` lacks this many messages in total. Returns
+    /// how many of them were not known to be missing. Ignores an impossible number.
     pub(super) fn set_missing(&mut self, index: u64, messages: u64) -> u64 {
-        let at = self
-            .chunk_of_index(index)
-            .filter(|at| (1..=self.chunk_len(*at)).contains(&messages));
-        let Some(at) = at else { return 0 };
+        let Some(at) = self.chunk_of_index(index) else {
+            return 0;
+        };
+        if !self.can_be_missing(at, messages) {
+            return 0;
+        }
         let known = self.missing.entry(self.chunks[at].first_index).or_default();
         let added = messages.saturating_sub(*known);
         *known += added;
         added
+    }
+
+    /// Whether the chunk at this position in `chunks` can have lost this many messages: at least
+    /// one, and at most all.
+    fn can_be_missing(&self, at: usize, messages: u64) -> bool {
+        (1..=self.chunk_len(at)).contains(&messages)
     }
 
     /// Whether no replica has the entry at `index`.
@@ -578,98 +653,119 @@ impl Stream {
             .is_some_and(|skipped| *skipped == LOST)
     }
 
-    /// The entries after the one at `index` in its chunk, and the offset that follows their last
-    /// message. A reader counts back from there to find the offsets behind a lost entry.
+    /// Returns the indexes of the entries after the one at `index` in its chunk, and the offset
+    /// that follows the chunk's last message. A reader counts back from there to find the offsets
+    /// behind a lost entry.
     pub fn rest_of_chunk(&self, index: u64) -> (Vec<u64>, u64) {
-        let mut chunks = self.chunks.range(self.chunk_of_index(index).unwrap_or(0)..);
-        let rest = chunks
-            .next()
-            .into_iter()
-            .flat_map(|chunk| chunk.indexes())
-            .filter(|later| *later > index);
-        (
-            rest.collect(),
-            chunks.next().map_or(self.next, |next| next.first_offset),
-        )
+        let at = self.chunk_of_index(index).unwrap_or(0);
+        let later_indexes = match self.chunks.get(at) {
+            Some(chunk) => chunk.indexes().filter(|later| *later > index).collect(),
+            None => Vec::new(),
+        };
+        let next_chunk = self.chunks.get(at + 1);
+        let end_offset = next_chunk.map_or(self.next, |next| next.first_offset);
+        (later_indexes, end_offset)
     }
 
     /// Finds the stream's messages in the payload of the log entry at `index`, in the order of
     /// their offsets. Lost ones keep their offsets.
     pub fn message_spans(&self, index: u64, payload: &[u8]) -> Vec<Span> {
         let skipped = self.skipped.get(&index).map_or(&[][..], Vec::as_slice);
-        let is_accepted = |at: u64| {
-            let before = skipped.partition_point(|range| range.first <= at);
-            skipped[..before]
-                .last()
-                .is_none_or(|range| at - range.first >= u64::from(range.len))
-        };
         let holes = self.holes.get(&index).map_or(&[][..], Vec::as_slice);
-        let mut next = 0;
-        let accepted = counted_publishes(payload)
-            .zip(0..)
-            .filter(|(_, at)| is_accepted(*at));
-        let span = |((start, len, messages), _): ((u32, u32, u32), u64)| {
-            let duplicates = self
-                .duplicates
-                .get(&(index, start))
-                .map_or(0, |duplicates| messages.min(*duplicates));
-            let len = if is_in_hole(holes, start as usize..start as usize + len as usize) {
-                0
-            } else {
-                len
-            };
+
+        let mut spans = Vec::new();
+        let mut offsets_before = 0;
+        for (position, (start, len, messages)) in (0..).zip(counted_publishes(payload)) {
+            if is_in_ranges(skipped, position) {
+                continue;
+            }
+            let duplicates = self.duplicates.get(&(index, start));
+            let duplicates = duplicates.map_or(0, |duplicates| messages.min(*duplicates));
+            let is_lost = is_in_hole(holes, start as usize..start as usize + len as usize);
             let span = Span {
                 start,
-                len,
-                before: next,
+                len: if is_lost { 0 } else { len },
+                before: offsets_before,
                 messages: messages - duplicates,
                 duplicates,
             };
-            next = span.after();
-            span
-        };
-        accepted.map(span).collect()
+            offsets_before = span.after();
+            spans.push(span);
+        }
+        spans
     }
 
-    /// Writes what it knows of bundles, which the first format version lacks.
+    /// Writes the fields that concern bundles to a snapshot. The first format version lacks them,
+    /// so they are not serialized with the others.
     pub(super) fn write_bundles(&self, out: &mut Writer) {
-        out.put((&self.duplicates, self.last_rest));
+        out.put(&self.duplicates);
+        out.put(self.last_bundle_tail);
     }
 
+    /// Reads what [`Stream::write_bundles`] has written.
     pub(super) fn read_bundles(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
-        (self.duplicates, self.last_rest) = input.take()?;
+        self.duplicates = input.take()?;
+        self.last_bundle_tail = input.take()?;
         Ok(())
     }
 
     /// Whether the parts of a stream from a snapshot agree. Chunk times are not checked: the clock
     /// may have been set back.
     pub(super) fn is_valid(&self) -> bool {
-        let chunks = || self.chunks.iter();
-        let ascends = |one: &&Chunk, next: &&Chunk| {
+        let largest_counter = self.next.max(self.bytes).max(self.segment_bytes);
+        largest_counter <= NUMBER_MAX
+            && self.segment_start <= self.next
+            && self.are_chunks_valid()
+            && self.are_exceptions_valid()
+    }
+
+    /// Whether each chunk is well-formed, the chunks ascend, and their sizes add up to the
+    /// stream's.
+    fn are_chunks_valid(&self) -> bool {
+        let are_well_formed = self.chunks.iter().all(|chunk| {
+            let has_first_entry = chunk.entries & 1 == 1;
+            has_first_entry
+                && (1..NUMBER_MAX).contains(&chunk.first_index)
+                && chunk.first_offset < self.next
+        });
+        if !are_well_formed {
+            return false;
+        }
+
+        let ascend = self.chunks.iter().is_sorted_by(|one, next| {
             one.end_index() <= next.first_index && one.first_offset < next.first_offset
-        };
-        let can_be_missing = |(index, messages): (&u64, &u64)| {
+        });
+        let total_bytes = self
+            .chunks
+            .iter()
+            .try_fold(0_u64, |sum, chunk| sum.checked_add(chunk.bytes));
+        ascend && total_bytes == Some(self.bytes)
+    }
+
+    /// Whether the records of skipped publishes, duplicates and missing messages fit the chunks,
+    /// which must be valid.
+    fn are_exceptions_valid(&self) -> bool {
+        let are_skipped_valid = self
+            .skipped
+            .iter()
+            .all(|(index, ranges)| self.is_live(*index) && are_ascending(ranges));
+        let are_duplicates_valid = self
+            .duplicates
+            .keys()
+            .all(|(index, _)| self.is_live(*index));
+        let are_missing_valid = self.missing.iter().all(|(index, messages)| {
             let at = self
                 .chunks
                 .binary_search_by_key(index, |chunk| chunk.first_index);
-            at.is_ok_and(|at| (1..=self.chunk_len(at)).contains(messages))
-        };
-        self.next.max(self.bytes).max(self.segment_bytes) <= NUMBER_MAX
-            && self.segment_start <= self.next
-            && chunks()
-                .all(|chunk| chunk.entries & 1 == 1 && (1..NUMBER_MAX).contains(&chunk.first_index))
-            && chunks().is_sorted_by(ascends)
-            && chunks().all(|chunk| chunk.first_offset < self.next)
-            && chunks().try_fold(0_u64, |sum, chunk| sum.checked_add(chunk.bytes))
-                == Some(self.bytes)
-            && self
-                .skipped
-                .iter()
-                .all(|(index, ranges)| self.is_live(*index) && are_ascending(ranges))
-            && self
-                .duplicates
-                .keys()
-                .all(|(index, _)| self.is_live(*index))
-            && self.missing.iter().all(can_be_missing)
+            at.is_ok_and(|at| self.can_be_missing(at, *messages))
+        });
+        are_skipped_valid && are_duplicates_valid && are_missing_valid
     }
+}
+
+/// Whether one of the ascending `ranges` contains `number`.
+fn is_in_ranges(ranges: &[NumberRange], number: u64) -> bool {
+    let after = ranges.partition_point(|range| range.first <= number);
+    let candidate = ranges[..after].last();
+    candidate.is_some_and(|range| number - range.first < u64::from(range.len))
 }

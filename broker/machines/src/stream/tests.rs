@@ -436,7 +436,7 @@ impl World {
                     .message_spans(index, payload)
                     .into_iter()
                     .map(|span| (span.start, span.len));
-                assert_eq!(Vec::from_iter(spans), expected[&index], "entry {index}");
+                assert_eq!(spans.collect::<Vec<_>>(), expected[&index], "entry {index}");
             }
             for nth in 0..expected[&index].len() as u64 {
                 let (before, start) = stream
@@ -718,7 +718,7 @@ fn a_resumed_restore_does_not_take_a_refused_message_for_stored() {
             Effect::Refused { range, .. } => Some(range.numbers()),
             _ => None,
         });
-        Vec::from_iter(refused.flatten())
+        refused.flatten().collect::<Vec<_>>()
     };
     // The second message cannot keep its offset, but the third one can.
     let messages = [(1, 0), (2, 0), (3, 1)];

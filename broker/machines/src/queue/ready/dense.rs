@@ -17,19 +17,31 @@ use crate::base::LogRef;
 
 /// The length of a full chunk.
 const CHUNK_LEN: usize = 512;
-/// So many chunks at the head are not packed. They cover the largest lease, whose messages are
-/// looked up one by one.
+/// The number of chunks at the head that are not packed. They cover the largest lease, whose
+/// messages are looked up one by one.
 const PLAIN_CHUNKS: usize = 18;
 /// The queue may hold one tombstone for each message, and this many more.
 const TOMBSTONES_MAX: usize = 1_024;
 
+/// Up to [`CHUNK_LEN`] consecutive *positions*. A position is a message's log reference, or a
+/// [`TOMBSTONE`].
 #[derive(Clone, Debug)]
 enum Chunk {
     Plain(Arc<Vec<LogRef>>),
+    /// The positions as [`runs::pack`] encodes them.
     Packed(Arc<[u8]>),
 }
 
+/// The contents of a chunk that [`DenseQueue::restore`] has added.
+pub(super) struct RestoredChunk {
+    /// The number of messages and tombstones.
+    pub(super) span: usize,
+    /// Total size of the messages' publish payloads, in bytes.
+    pub(super) bytes: u64,
+}
+
 impl Chunk {
+    /// All positions of the chunk. For a packed chunk, this decodes a copy.
     fn positions(&self) -> Cow<'_, [LogRef]> {
         match self {
             Self::Plain(positions) => Cow::Borrowed(positions),
@@ -37,12 +49,46 @@ impl Chunk {
         }
     }
 
+    /// The position at `slot`, without decoding the whole chunk.
+    fn get(&self, slot: usize) -> Option<LogRef> {
+        let bytes = match self {
+            Self::Plain(positions) => return Some(positions[slot]),
+            Self::Packed(bytes) => bytes,
+        };
+        let mut slot_in_run = slot;
+        for run in runs::unpack(bytes) {
+            if slot_in_run < run.count as usize {
+                return run.positions().nth(slot_in_run);
+            }
+            slot_in_run -= run.count as usize;
+        }
+        None
+    }
+
+    /// Approximate memory use in bytes.
+    fn memory(&self) -> usize {
+        match self {
+            Self::Plain(positions) => positions.capacity() * size_of::<LogRef>(),
+            // The two words are the reference counts.
+            Self::Packed(bytes) => size_of::<Self>() + 2 * size_of::<usize>() + bytes.len(),
+        }
+    }
+
+    /// Turns a plain chunk into a packed one.
+    fn pack(&mut self) {
+        if let Self::Plain(positions) = self {
+            *self = Self::Packed(runs::pack(positions).into());
+        }
+    }
+
+    /// Turns a packed chunk into a plain one.
     fn unpack(&mut self) {
         if let Self::Packed(_) = self {
             *self = Self::Plain(Arc::new(self.positions().into_owned()));
         }
     }
 
+    /// The positions, to be changed. Unpacks the chunk, and copies it if a clone shares it.
     #[inline]
     fn positions_mut(&mut self) -> &mut Vec<LogRef> {
         self.unpack();
@@ -77,10 +123,12 @@ impl DenseQueue {
         }
     }
 
+    /// The number of messages.
     pub(super) const fn len(&self) -> usize {
         self.len
     }
 
+    /// The number of messages and tombstones.
     pub(super) const fn span(&self) -> usize {
         self.span
     }
@@ -94,21 +142,24 @@ impl DenseQueue {
     /// Adds the message with the number `seq`, which follows that of the last position.
     #[inline]
     pub(super) fn push(&mut self, seq: u64, log_ref: LogRef) {
+        // An empty queue reuses its chunk, whatever the number is.
+        let begins_chunk = self.span > 0 && seq.is_multiple_of(CHUNK_LEN as u64);
         match self.chunks.back_mut() {
-            Some(last) if self.span == 0 || !seq.is_multiple_of(CHUNK_LEN as u64) => {
-                last.positions_mut().push(log_ref)
-            }
+            Some(last) if !begins_chunk => last.positions_mut().push(log_ref),
             _ => self.push_chunk(log_ref),
         }
         self.len += 1;
         self.span += 1;
     }
 
+    /// Adds a chunk with one message, and packs the chunk before it unless that is near the head.
     fn push_chunk(&mut self, first: LogRef) {
-        if let Some(last @ Chunk::Plain(_)) = self.chunks.iter_mut().skip(PLAIN_CHUNKS).next_back()
+        if self.chunks.len() > PLAIN_CHUNKS
+            && let Some(last) = self.chunks.back_mut()
         {
-            *last = Chunk::Packed(runs::pack(&last.positions()).into());
+            last.pack();
         }
+
         // The first chunk grows as needed, so that a short queue does not allocate a full chunk.
         let mut positions = Vec::with_capacity(if self.span < CHUNK_LEN { 1 } else { CHUNK_LEN });
         positions.push(first);
@@ -117,7 +168,7 @@ impl DenseQueue {
 
     /// The positions of the first chunk, also those that were removed already.
     #[inline]
-    fn first(&self) -> &[LogRef] {
+    fn first_chunk(&self) -> &[LogRef] {
         match self.chunks.front() {
             Some(Chunk::Plain(positions)) => positions,
             Some(Chunk::Packed(_)) => unreachable!("the first chunk is not packed"),
@@ -125,30 +176,34 @@ impl DenseQueue {
         }
     }
 
+    /// Removes and returns the first message.
     #[inline]
     pub(super) fn pop(&mut self) -> Option<LogRef> {
-        let log_ref = *self.first().get(self.head)?;
+        let log_ref = *self.first_chunk().get(self.head)?;
+        assert!(log_ref != TOMBSTONE, "the head is never a tombstone");
         self.len -= 1;
         self.drop_first();
         self.drop_leading_tombstones();
         Some(log_ref)
     }
 
-    /// Removes the first element, whether it is a message or a tombstone.
+    /// Removes the first position, whether it is a message or a tombstone.
     #[inline]
     fn drop_first(&mut self) {
         self.head += 1;
         self.span -= 1;
-        if self.head == self.first().len() {
-            self.head = 0;
-            if self.chunks.len() == 1 {
-                self.chunks[0].positions_mut().clear();
-            } else {
-                self.chunks.pop_front();
-                self.chunks
-                    .get_mut(PLAIN_CHUNKS - 1)
-                    .into_iter()
-                    .for_each(Chunk::unpack);
+        if self.head != self.first_chunk().len() {
+            return;
+        }
+
+        self.head = 0;
+        if self.chunks.len() == 1 {
+            // Keep the only chunk's memory for the next messages.
+            self.chunks[0].positions_mut().clear();
+        } else {
+            self.chunks.pop_front();
+            if let Some(chunk) = self.chunks.get_mut(PLAIN_CHUNKS - 1) {
+                chunk.unpack();
             }
         }
     }
@@ -156,7 +211,7 @@ impl DenseQueue {
     /// Removes tombstones at the head.
     #[inline]
     fn drop_leading_tombstones(&mut self) {
-        while self.first().get(self.head) == Some(&TOMBSTONE) {
+        while self.first_chunk().get(self.head) == Some(&TOMBSTONE) {
             self.drop_first();
         }
     }
@@ -164,7 +219,7 @@ impl DenseQueue {
     /// Removes and returns the message at a position, and leaves a tombstone. Positions count from
     /// the first message.
     pub(super) fn remove(&mut self, position: usize) -> Option<LogRef> {
-        let (chunk, slot) = self.slot(position)?;
+        let (chunk, slot) = self.locate(position)?;
         let log_ref = std::mem::replace(&mut self.chunks[chunk].positions_mut()[slot], TOMBSTONE);
         if log_ref == TOMBSTONE {
             return None;
@@ -174,43 +229,34 @@ impl DenseQueue {
         Some(log_ref)
     }
 
+    /// Finds a position: returns the index of its chunk and its slot in that chunk. `None` if the
+    /// position is beyond the end.
     #[inline]
-    fn slot(&self, position: usize) -> Option<(usize, usize)> {
-        let slot = (position < self.span).then(|| self.head + position)?;
-        Some(
-            slot.checked_sub(self.first().len())
-                .map_or((0, slot), |later| {
-                    (1 + later / CHUNK_LEN, later % CHUNK_LEN)
-                }),
-        )
+    fn locate(&self, position: usize) -> Option<(usize, usize)> {
+        if position >= self.span {
+            return None;
+        }
+        // The first chunk may be shorter than the others.
+        let slot = self.head + position;
+        let first_len = self.first_chunk().len();
+        if slot < first_len {
+            return Some((0, slot));
+        }
+        let after_first = slot - first_len;
+        Some((1 + after_first / CHUNK_LEN, after_first % CHUNK_LEN))
     }
 
     /// The message at a position; `None` for a tombstone or beyond the end.
     pub(super) fn get(&self, position: usize) -> Option<LogRef> {
-        let (chunk, slot) = self.slot(position)?;
-        let log_ref = match &self.chunks[chunk] {
-            Chunk::Plain(positions) => positions[slot],
-            Chunk::Packed(bytes) => {
-                let mut left = slot;
-                let is_it = |run: &Run| {
-                    left.checked_sub(run.count as usize)
-                        .map(|rest| left = rest)
-                        .is_none()
-                };
-                let run = runs::unpack(bytes).find(is_it)?;
-                run.positions().nth(left)?
-            }
-        };
+        let (chunk, slot) = self.locate(position)?;
+        let log_ref = self.chunks[chunk].get(slot)?;
         (log_ref != TOMBSTONE).then_some(log_ref)
     }
 
     /// The messages, newest first.
-    pub(super) fn newest(&self) -> impl Iterator<Item = LogRef> {
-        let positions = self
-            .chunks
-            .iter()
-            .rev()
-            .flat_map(|chunk| chunk.positions().into_owned().into_iter().rev());
+    pub(super) fn newest_first(&self) -> impl Iterator<Item = LogRef> {
+        let chunks = self.chunks.iter().rev();
+        let positions = chunks.flat_map(|chunk| chunk.positions().into_owned().into_iter().rev());
         positions
             .take(self.span)
             .filter(|log_ref| *log_ref != TOMBSTONE)
@@ -218,74 +264,89 @@ impl DenseQueue {
 
     /// Approximate memory use in bytes.
     pub(super) fn memory(&self) -> usize {
-        let bytes = |chunk: &Chunk| match chunk {
-            Chunk::Plain(positions) => positions.capacity() * size_of::<LogRef>(),
-            Chunk::Packed(bytes) => size_of::<Chunk>() + 2 * size_of::<usize>() + bytes.len(),
-        };
-        self.chunks.iter().map(bytes).sum()
+        self.chunks.iter().map(Chunk::memory).sum()
     }
 
-    /// The positions from this one on; `None` for a tombstone.
+    /// The messages from this position on, with `None` for each tombstone.
     pub(super) fn positions_from(&self, position: usize) -> impl Iterator<Item = Option<LogRef>> {
-        let (chunk, slot) = self.slot(position).unwrap_or((self.chunks.len(), 0));
-        let positions = self
-            .chunks
-            .range(chunk..)
-            .flat_map(|chunk| chunk.positions().into_owned());
+        let (chunk, slot) = self.locate(position).unwrap_or((self.chunks.len(), 0));
+        let chunks = self.chunks.range(chunk..);
+        let positions = chunks.flat_map(|chunk| chunk.positions().into_owned());
         positions
             .skip(slot)
             .map(|log_ref| (log_ref != TOMBSTONE).then_some(log_ref))
     }
 
-    /// Each chunk in its packed form.
+    /// Each chunk in its packed form, without the positions that were removed from the head.
     pub(super) fn packed(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
-        let chunks = self.chunks.iter().enumerate().filter(|_| self.span > 0);
-        chunks.map(|(at, chunk)| match chunk {
+        // An empty queue may still have one empty chunk.
+        let count = if self.span == 0 { 0 } else { self.chunks.len() };
+        (0..count).map(|at| match &self.chunks[at] {
             Chunk::Plain(positions) => {
-                runs::pack(&positions[if at == 0 { self.head } else { 0 }..]).into()
+                let start = if at == 0 { self.head } else { 0 };
+                Cow::Owned(runs::pack(&positions[start..]))
             }
             Chunk::Packed(bytes) => Cow::Borrowed(&**bytes),
         })
     }
 
-    /// The log index of each message, or of several in a row with their number.
+    /// The log entries that hold the messages, as `(log index, number of messages)`. An index may
+    /// repeat.
     pub(super) fn entries(&self) -> impl Iterator<Item = (u64, u32)> {
-        self.packed()
-            .flat_map(|bytes| Vec::from_iter(runs::unpack(&bytes).flat_map(Run::entries)))
+        self.packed().flat_map(|bytes| {
+            runs::unpack(&bytes)
+                .flat_map(Run::entries)
+                .collect::<Vec<_>>()
+        })
     }
 
     /// Appends a chunk from [`DenseQueue::packed`], whose first position has the number `seq`.
-    /// Returns its number of positions and the size of its messages; `None` if it cannot follow the
-    /// chunks before it.
+    /// `last_index` is the log index of the last message so far, and is updated. Returns `None` if
+    /// the chunk is invalid or cannot follow the chunks before it; the queue must then be dropped.
     pub(super) fn restore(
         &mut self,
         seq: u64,
-        bytes: &[u8],
+        packed: &[u8],
         last_index: &mut u64,
-    ) -> Option<(usize, u64)> {
+    ) -> Option<RestoredChunk> {
+        // Only the first chunk may begin between two multiples of `CHUNK_LEN`.
         let room = CHUNK_LEN - (seq % CHUNK_LEN as u64) as usize;
+        if self.span > 0 && room != CHUNK_LEN {
+            return None;
+        }
+
         let mut span = 0;
         let mut len = 0;
-        let mut size = 0;
-        for run in runs::unpack(bytes) {
-            span = Some(span + run.count as usize).filter(|span| *span <= room)?;
-            len += run.messages().0 as usize;
-            size += run.messages().1;
+        let mut bytes = 0;
+        for run in runs::unpack(packed) {
+            span += run.count as usize;
+            if span > room {
+                return None;
+            }
+            len += run.message_count() as usize;
+            bytes += run.bytes();
             for (index, _) in run.entries() {
-                (std::mem::replace(last_index, index) <= index).then_some(())?;
+                if index < *last_index {
+                    return None;
+                }
+                *last_index = index;
             }
         }
-        (span > 0 && (self.span == 0 || room == CHUNK_LEN)).then_some(())?;
-        self.chunks.push_back(Chunk::Packed(bytes.into()));
-        self.chunks
-            .iter_mut()
-            .take(PLAIN_CHUNKS)
-            .next_back()
-            .into_iter()
-            .for_each(Chunk::unpack);
+        if span == 0 {
+            return None;
+        }
+
+        let mut chunk = Chunk::Packed(packed.into());
+        if self.chunks.len() < PLAIN_CHUNKS {
+            chunk.unpack();
+        }
+        self.chunks.push_back(chunk);
         self.len += len;
         self.span += span;
-        (self.first()[0] != TOMBSTONE).then_some((span, size))
+        if self.first_chunk()[0] == TOMBSTONE {
+            return None;
+        }
+        Some(RestoredChunk { span, bytes })
     }
 }
 
@@ -302,7 +363,7 @@ mod tests {
             seq += copy
                 .restore(seq, &chunk, &mut last_index)
                 .expect("a valid chunk")
-                .0 as u64;
+                .span as u64;
         }
         copy
     }
@@ -334,7 +395,7 @@ mod tests {
                     _ => queue = restored(&queue, seq - list.len() as u64),
                 }
                 prop_assert!(queue.positions_from(count).eq(list.iter().skip(count).copied()));
-                prop_assert!(queue.newest().eq(list.iter().rev().flatten().copied()));
+                prop_assert!(queue.newest_first().eq(list.iter().rev().flatten().copied()));
                 prop_assert!(queue.packed().eq(restored(&queue, seq - list.len() as u64).packed()));
                 prop_assert_eq!(queue.entries().map(|(_, count)| count as usize).sum::<usize>(), queue.len());
             }

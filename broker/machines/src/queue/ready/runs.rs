@@ -1,4 +1,4 @@
-//! Packs the places of consecutive messages into runs.
+//! Compresses the log references of consecutive messages by run-length encoding.
 //!
 //! A *step* leads from one message to the next: by how much the log index grows, the gap, and the
 //! length. The gap is the distance from the previous message's end in the same entry, or else the
@@ -16,6 +16,9 @@ use prost::encoding::{decode_varint, encode_varint};
 
 use crate::base::LogRef;
 
+/// The lowest bits of a token say its kind, which is one of the following four. The other bits hold
+/// a count or a length.
+const KIND_BITS: u32 = 2;
 const REPEAT: u64 = 0;
 const LENGTH: u64 = 1;
 const STEP: u64 = 2;
@@ -28,170 +31,234 @@ pub(super) const TOMBSTONE: LogRef = LogRef {
     len: 0,
 };
 
+/// The difference between the log references of a message and of the message before it.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Step {
+    /// By how much the log index grows.
     growth: u64,
+    /// The bytes between the previous message's end and this one. In a new entry, the offset.
     gap: u32,
+    /// The message's length in bytes.
     len: u32,
 }
 
 impl Step {
+    /// The step that leads from the message `last` to the message `next`.
     fn between(last: LogRef, next: LogRef) -> Self {
         let growth = next
             .index
             .checked_sub(last.index)
             .expect("messages that were never delivered are in log order");
-        let end = if growth == 0 {
+        let gap_start = if growth == 0 {
             last.offset.wrapping_add(last.len)
         } else {
             0
         };
         Self {
             growth,
-            gap: next.offset.wrapping_sub(end),
+            gap: next.offset.wrapping_sub(gap_start),
             len: next.len,
         }
     }
 
-    /// The message that `times` of these steps lead to, at least one.
-    fn from(self, last: LogRef, times: u32) -> LogRef {
-        let stride = self.gap.wrapping_add(self.len).wrapping_mul(times - 1);
-        let end = if self.growth == 0 {
-            last.offset.wrapping_add(last.len).wrapping_add(stride)
+    /// The message that this step leads to if it is taken `times` times from the message `last`.
+    /// `times` must be at least 1. The arithmetic never panics, because a step may come from a
+    /// damaged snapshot.
+    fn apply(self, last: LogRef, times: u32) -> LogRef {
+        let gap_start = if self.growth == 0 {
+            let bytes_between = self.gap.wrapping_add(self.len).wrapping_mul(times - 1);
+            last.offset
+                .wrapping_add(last.len)
+                .wrapping_add(bytes_between)
         } else {
             0
         };
-        let index = last
-            .index
-            .saturating_add(self.growth.saturating_mul(times.into()));
+        let growth = self.growth.saturating_mul(times.into());
         LogRef {
-            index,
-            offset: end.wrapping_add(self.gap),
+            index: last.index.saturating_add(growth),
+            offset: gap_start.wrapping_add(self.gap),
             len: self.len,
         }
     }
 }
 
-/// Messages of one length that the same step leads to, or tombstones.
+/// Consecutive messages that the same step leads to, or consecutive tombstones.
 #[derive(Clone, Copy)]
 pub(super) struct Run {
+    /// The last message before the run.
     before: LogRef,
     /// `None` for tombstones.
     step: Option<Step>,
+    /// The number of messages or tombstones.
     pub(super) count: u32,
 }
 
 impl Run {
-    /// Its positions, with [`TOMBSTONE`] for a tombstone.
+    /// The log references of the run's messages, or [`TOMBSTONE`] for each tombstone.
     pub(super) fn positions(self) -> impl Iterator<Item = LogRef> {
-        (1..=self.count).map(move |nth| {
-            self.step
-                .map_or(TOMBSTONE, |step| step.from(self.before, nth))
+        (1..=self.count).map(move |nth| match self.step {
+            Some(step) => step.apply(self.before, nth),
+            None => TOMBSTONE,
         })
     }
 
-    /// The number of its messages, and their size in bytes.
-    pub(super) fn messages(self) -> (u32, u64) {
-        self.step.map_or((0, 0), |step| {
-            (self.count, u64::from(self.count) * u64::from(step.len))
-        })
+    /// The number of messages in the run; 0 for tombstones.
+    pub(super) fn message_count(self) -> u32 {
+        if self.step.is_some() { self.count } else { 0 }
     }
 
-    /// The indexes of its log entries, each with its number of messages.
+    /// Total size of the run's messages, in bytes.
+    pub(super) fn bytes(self) -> u64 {
+        let len = self.step.map_or(0, |step| step.len);
+        u64::from(self.count) * u64::from(len)
+    }
+
+    /// The log entries that hold the run's messages, as `(log index, number of messages)`.
     pub(super) fn entries(self) -> impl Iterator<Item = (u64, u32)> {
-        let (entries, each) = match self.step {
+        // Either all messages are in one entry, or each is in its own.
+        let (entry_count, messages_each) = match self.step {
             None => (0, 0),
             Some(Step { growth: 0, .. }) => (1, self.count),
             Some(_) => (self.count as usize, 1),
         };
         self.positions()
-            .take(entries)
-            .map(move |log_ref| (log_ref.index, each))
+            .take(entry_count)
+            .map(move |log_ref| (log_ref.index, messages_each))
     }
 }
 
-/// Equal positions give equal bytes.
+/// Writes tokens, and merges consecutive repeats or tombstones into one token.
+#[derive(Default)]
+struct TokenWriter {
+    out: Vec<u8>,
+    /// The kind of the token that is not written yet: [`REPEAT`] or [`REMOVED`].
+    pending_kind: u64,
+    /// The count of that token; 0 if no token is pending.
+    pending_count: u64,
+}
+
+impl TokenWriter {
+    /// Counts one more repeat or tombstone.
+    fn count(&mut self, kind: u64) {
+        if kind != self.pending_kind {
+            self.flush();
+            self.pending_kind = kind;
+        }
+        self.pending_count += 1;
+    }
+
+    /// Writes a step that differs from the last one, as a [`LENGTH`] or a [`STEP`] token.
+    fn write_step(&mut self, kind: u64, step: Step) {
+        self.flush();
+        encode_varint(u64::from(step.len) << KIND_BITS | kind, &mut self.out);
+        if kind == STEP {
+            encode_varint(step.growth, &mut self.out);
+            encode_varint(step.gap.into(), &mut self.out);
+        }
+    }
+
+    /// Writes the pending token, if there is one.
+    fn flush(&mut self) {
+        if self.pending_count > 0 {
+            encode_varint(
+                self.pending_count << KIND_BITS | self.pending_kind,
+                &mut self.out,
+            );
+            self.pending_count = 0;
+        }
+    }
+}
+
+/// Encodes log references and tombstones as tokens. The same input always gives the same bytes.
 pub(super) fn pack(positions: &[LogRef]) -> Vec<u8> {
-    let mut out = Vec::new();
-    let mut last = TOMBSTONE;
-    let mut last_step = None::<Step>;
-    // The token that counts, and its count so far.
-    let mut open = (REPEAT, 0);
-    let close = |(kind, count): (u64, u64), out: &mut Vec<u8>| {
-        (count > 0).then(|| encode_varint(count << 2 | kind, out))
-    };
+    let mut writer = TokenWriter::default();
+    let mut last_message = TOMBSTONE;
+    let mut last_step: Option<Step> = None;
     for &position in positions {
-        let step = (position != TOMBSTONE)
-            .then(|| Step::between(std::mem::replace(&mut last, position), position));
-        let kind = match (step, last_step) {
-            (None, _) => REMOVED,
-            (Some(step), Some(before)) if step == before => REPEAT,
-            (Some(step), Some(before))
-                if (step.growth, step.gap) == (before.growth, before.gap) =>
-            {
-                LENGTH
-            }
-            (Some(_), _) => STEP,
-        };
-        if kind != open.0 {
-            close(std::mem::replace(&mut open, (kind, 0)), &mut out);
+        if position == TOMBSTONE {
+            writer.count(REMOVED);
+            continue;
         }
-        match step.filter(|_| kind != REPEAT) {
-            None => open.1 += 1,
-            Some(step) => {
-                encode_varint(u64::from(step.len) << 2 | kind, &mut out);
-                if kind == STEP {
-                    encode_varint(step.growth, &mut out);
-                    encode_varint(step.gap.into(), &mut out);
-                }
-                last_step = Some(step);
+        let step = Step::between(last_message, position);
+        match last_step {
+            Some(last) if step == last => writer.count(REPEAT),
+            Some(last) if step.growth == last.growth && step.gap == last.gap => {
+                writer.write_step(LENGTH, step);
             }
+            _ => writer.write_step(STEP, step),
         }
+        last_message = position;
+        last_step = Some(step);
     }
-    close(open, &mut out);
-    out
+    writer.flush();
+    writer.out
 }
 
-/// The runs that [`pack`] has written. They end at the first bytes that are no token.
-pub(super) fn unpack(mut bytes: &[u8]) -> impl Iterator<Item = Run> {
-    let mut last = TOMBSTONE;
-    let mut step = Step::default();
-    std::iter::from_fn(move || {
-        if bytes.is_empty() {
+/// Decodes the runs that [`pack`] has written. They end at the first bytes that are no valid token.
+pub(super) fn unpack(bytes: &[u8]) -> impl Iterator<Item = Run> {
+    Runs {
+        bytes,
+        last_message: TOMBSTONE,
+        step: Step::default(),
+    }
+}
+
+/// The iterator of [`unpack`].
+struct Runs<'a> {
+    /// The tokens that are not decoded yet.
+    bytes: &'a [u8],
+    last_message: LogRef,
+    /// The step that has led to `last_message`.
+    step: Step,
+}
+
+impl Iterator for Runs<'_> {
+    type Item = Run;
+
+    fn next(&mut self) -> Option<Run> {
+        if self.bytes.is_empty() {
             return None;
         }
-        let token = decode_varint(&mut bytes).ok()?;
-        let kind = token & 3;
-        let number = u32::try_from(token >> 2).ok()?;
+        let token = decode_varint(&mut self.bytes).ok()?;
+        let kind = token & ((1 << KIND_BITS) - 1);
+        let number = u32::try_from(token >> KIND_BITS).ok()?;
+        let before = self.last_message;
+
+        let mut count = 1;
         match kind {
-            REMOVED => {
+            REPEAT => count = number,
+            LENGTH => self.step.len = number,
+            STEP => {
+                let growth = decode_varint(&mut self.bytes).ok()?;
+                let gap = decode_varint(&mut self.bytes).ok()?;
+                let gap = u32::try_from(gap).ok()?;
+                self.step = Step {
+                    growth,
+                    gap,
+                    len: number,
+                };
+            }
+            // `REMOVED` is the only other value of two bits.
+            _ => {
                 return Some(Run {
-                    before: last,
+                    before,
                     step: None,
                     count: number,
                 });
             }
-            LENGTH => step.len = number,
-            STEP => {
-                let growth = decode_varint(&mut bytes).ok()?;
-                let gap = decode_varint(&mut bytes).ok()?;
-                step = Step {
-                    growth,
-                    gap: gap.try_into().ok()?,
-                    len: number,
-                };
-            }
-            _ => {}
         }
-        let run = Run {
-            before: last,
-            step: Some(step),
-            count: if kind == REPEAT { number } else { 1 },
-        };
-        last =
-            (run.count > 0 && step.from(last, 1).index > 0).then(|| step.from(last, run.count))?;
-        Some(run)
-    })
+
+        // A valid run has a message, and log indexes start at 1.
+        if count == 0 || self.step.apply(before, 1).index == 0 {
+            return None;
+        }
+        self.last_message = self.step.apply(before, count);
+        Some(Run {
+            before,
+            step: Some(self.step),
+            count,
+        })
+    }
 }
 
 #[cfg(test)]
@@ -207,12 +274,12 @@ mod tests {
             let mut positions = Vec::new();
             for (kind, gap, len, times) in steps {
                 for _ in 0..times {
-                    last = Step { growth: kind.saturating_sub(3), gap: gap * 1_000, len: len * 70_000 }.from(last, 1);
+                    last = Step { growth: kind.saturating_sub(3), gap: gap * 1_000, len: len * 70_000 }.apply(last, 1);
                     positions.push(if kind == 0 { TOMBSTONE } else { last });
                 }
             }
             let packed = pack(&positions);
-            prop_assert_eq!(Vec::from_iter(unpack(&packed).flat_map(Run::positions)), positions);
+            prop_assert_eq!(unpack(&packed).flat_map(Run::positions).collect::<Vec<_>>(), positions);
         }
 
         #[test]

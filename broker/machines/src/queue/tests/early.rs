@@ -169,7 +169,7 @@ impl World {
                         ..Publish::default()
                     };
                     client.core.publish(&message, None, now_ms);
-                })
+                });
             }
             Step::Settle(outcome) => {
                 if let Some((seq, consumer)) = client.held.pop_front() {
@@ -674,9 +674,9 @@ fn a_successor_waits_for_the_commit_of_its_predecessors_acknowledgement_and_othe
         })));
         world.preview = None;
         world.commit();
-        [Step::Settle(Outcome::Ack), Step::Receive]
-            .iter()
-            .for_each(|step| world.step(0, step));
+        for step in [Step::Settle(Outcome::Ack), Step::Receive] {
+            world.step(0, &step);
+        }
         assert_eq!(world.delivered.len(), 1 + usize::from(is_early));
         world.fail(0, true);
         world.step(0, &Step::End);

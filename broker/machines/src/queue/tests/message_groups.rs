@@ -71,7 +71,7 @@ fn one_job_behind_a_flood_is_the_next() {
             batch.publish(&Publish {
                 routing_key: b"large",
                 ..MESSAGE
-            })
+            });
         });
         batch.push(&Command::Attach(queue::Attach {
             consumer: 1,
@@ -84,7 +84,7 @@ fn one_job_behind_a_flood_is_the_next() {
         });
     });
     let next = apply(&mut restored(&machine), 3, |batch| {
-        batch.settle(Outcome::Ack, &[NumberRange { first: 1, len: 1 }])
+        batch.settle(Outcome::Ack, &[NumberRange { first: 1, len: 1 }]);
     });
     assert_eq!(next, [FLOOD + 1]);
 }
@@ -99,7 +99,7 @@ fn a_key_takes_little_memory_and_none_once_its_messages_are_gone() {
             batch.publish(&Publish {
                 routing_key: format!("account-{key}").as_bytes(),
                 ..MESSAGE
-            })
+            });
         });
     });
     assert!(machine.memory() < 150 * KEYS, "{} bytes", machine.memory());
@@ -108,7 +108,7 @@ fn a_key_takes_little_memory_and_none_once_its_messages_are_gone() {
         ..Default::default()
     });
     let delivered = apply(&mut machine, 3, |batch| {
-        (0..KEYS).for_each(|_| batch.push(&get))
+        (0..KEYS).for_each(|_| batch.push(&get));
     });
     assert!(delivered.into_iter().eq(1..=KEYS as u64));
     assert_eq!(
@@ -140,13 +140,13 @@ fn a_queue_keeps_the_keys_of_a_bounded_number_of_exchanges() {
         });
     };
     apply(&mut machine, 1, |batch| {
-        (1..=300).for_each(|cache| publish(batch, cache))
+        (1..=300).for_each(|cache| publish(batch, cache));
     });
     machine = restored(&machine);
     apply(&mut machine, 2, |batch| {
-        [300, 45, 44]
-            .into_iter()
-            .for_each(|cache| publish(batch, cache))
+        for cache in [300, 45, 44] {
+            publish(batch, cache);
+        }
     });
     assert_eq!(
         (machine.base.recent_keys.len(), machine.backlog()),

@@ -234,7 +234,10 @@ impl Model {
             .messages
             .iter()
             .filter_map(|(seq, message)| Some((message.delayed_until_ms?, *seq)));
-        for (_, seq) in BTreeSet::from_iter(delayed.filter(|(until_ms, _)| *until_ms <= time_ms)) {
+        for (_, seq) in delayed
+            .filter(|(until_ms, _)| *until_ms <= time_ms)
+            .collect::<BTreeSet<_>>()
+        {
             self.messages
                 .entry(seq)
                 .and_modify(|message| message.delayed_until_ms = None);

@@ -36,7 +36,7 @@ impl Queue {
                 batch.publish(&Publish {
                     body,
                     ..Publish::default()
-                })
+                });
             });
             batch.push(&Command::Attach(queue::Attach {
                 consumer: 1,
@@ -100,7 +100,7 @@ fn annotate(messages: impl IntoIterator<Item = u64>, key: &str, len: usize) -> q
     queue::Modify {
         messages: messages.into_iter().collect(),
         annotations: Writer::collect(|out| {
-            out.map(|map| map.symbol_key(key).put(&*"v".repeat(len)))
+            out.map(|map| map.symbol_key(key).put(&*"v".repeat(len)));
         })
         .freeze(),
         ..queue::Modify::default()

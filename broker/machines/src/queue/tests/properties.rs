@@ -251,9 +251,9 @@ impl World {
             Step::Resync { next } => {
                 self.apply();
                 let mut consumers = self.model.consumers_of(session);
-                consumers
-                    .iter_mut()
-                    .for_each(|(_, id)| *id = id.saturating_sub(*next));
+                for (_, id) in &mut consumers {
+                    *id = id.saturating_sub(*next);
+                }
                 consumers.push((77, 0));
                 let request = queue::Resync {
                     node: session.node,

@@ -169,10 +169,7 @@ fn config(words: &[&str]) -> Config {
             bytes_max: option(words, "bytes"),
             overflow,
             dead_letter_exchange: words.contains(&"dead-letters").then(|| "dead".into()),
-            dead_letter_strategy: match words.contains(&"at-least-once") {
-                true => DeadLetterStrategy::AtLeastOnce,
-                false => DeadLetterStrategy::AtMostOnce,
-            },
+            dead_letter_strategy: if words.contains(&"at-least-once") { DeadLetterStrategy::AtLeastOnce } else { DeadLetterStrategy::AtMostOnce },
             single_active_consumer: words.contains(&"single"),
             priority_max: option(words, "max-priority"),
             deduplicates: words.contains(&"deduplicates"),
@@ -252,7 +249,11 @@ impl World {
                     .iter()
                     .filter(|(_, count)| *count > 0)
                     .map(|(exit, count)| format!(", {} {count}", exit.name()));
-                return format!("taken in {}{}\n", balance.taken_in, String::from_iter(gone));
+                return format!(
+                    "taken in {}{}\n",
+                    balance.taken_in,
+                    gone.collect::<String>()
+                );
             }
             ["wait", ms] => {
                 let ms: u64 = number(ms);

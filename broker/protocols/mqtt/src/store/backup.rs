@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
 use warren_machines::base::LogRef;
-use warren_machines::base::backup::Saved as Record;
+use warren_machines::base::backup::SavedMessage;
 use warren_model::mqtt::Qos;
 use warren_model::name::ClientId;
 use warren_proto::queue::Restore;
@@ -38,7 +38,7 @@ impl StoreMachine {
                 .count()) as u64
     }
 
-    pub(super) fn records(&self) -> impl Iterator<Item = Record> + use<> {
+    pub(super) fn records(&self) -> impl Iterator<Item = SavedMessage> + use<> {
         let mut wills = BTreeSet::new();
         let mut copies = Vec::new();
         let mut sessions = Vec::new();
@@ -56,15 +56,15 @@ impl StoreMachine {
             let log_ref = will
                 .map(|will| self.messages.get(will).log_ref)
                 .unwrap_or_default();
-            sessions.push((
+            sessions.push(SavedMessage {
                 log_ref,
-                Restore {
+                state: Restore {
                     own: saved.encode_to_vec().into(),
                     queues,
                     ..Restore::default()
                 },
-                None,
-            ));
+                modified: None,
+            });
             wills.extend(will);
             let items = client.backlog.iter().flat_map(|backlog| backlog.items());
             copies.extend(items.map(|item| (item.message, id.clone(), item.qos)));
@@ -102,15 +102,15 @@ impl StoreMachine {
                     } else {
                         expires_ms
                     };
-                    (
+                    SavedMessage {
                         log_ref,
-                        Restore {
+                        state: Restore {
                             expires_ms,
                             own: saved.encode_to_vec().into(),
                             ..Restore::default()
                         },
-                        None,
-                    )
+                        modified: None,
+                    }
                 }),
         )
     }

@@ -72,7 +72,7 @@ impl Model {
                             self.update_rotation();
                         }
                         Outcome::Reject | Outcome::Release => {
-                            self.requeue(number, *outcome == Outcome::Reject)
+                            self.requeue(number, *outcome == Outcome::Reject);
                         }
                     }
                 }

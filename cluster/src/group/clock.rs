@@ -45,12 +45,13 @@ pub enum ClockOffset {
 /// A node's [`ClockOffset`], for all its groups. Clones share the state. The default is an agreed
 /// offset of 0.
 #[derive(Clone, Debug, Default)]
-pub struct SharedClockOffset(Arc<Shared>);
+pub struct SharedClockOffset(Arc<OffsetState>);
 
+/// A [`ClockOffset`] and a [`Correction`], as atomics that any thread can read without a lock.
 #[derive(Debug, Default)]
-struct Shared {
+struct OffsetState {
     offset_ms: AtomicI64,
-    /// Once it is false, it stays false.
+    /// Whether no majority has agreed on a time yet. Once this is false, it stays false.
     is_disputed: AtomicBool,
     corrected_at_ms: AtomicU64,
     corrected_by_ms: AtomicU64,
@@ -59,9 +60,9 @@ struct Shared {
 impl SharedClockOffset {
     /// The offset of a node that has not compared its clock with any other yet.
     pub fn disputed() -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(OffsetState {
             is_disputed: AtomicBool::new(true),
-            ..Shared::default()
+            ..OffsetState::default()
         }))
     }
 
@@ -80,17 +81,16 @@ impl SharedClockOffset {
         }
     }
 
-    /// The latest correction of the agreed time. Read after [`SharedClockOffset::get`], it is as
-    /// recent as that offset.
+    /// The latest forward jump of the agreed time. A caller that has first called
+    /// [`SharedClockOffset::get`] gets a correction that is at least as recent as that offset.
     pub fn correction(&self) -> Correction {
         let at_ms = self.0.corrected_at_ms.load(Ordering::Acquire);
-        Correction {
-            at_ms,
-            by_ms: self.0.corrected_by_ms.load(Ordering::Relaxed),
-        }
+        let by_ms = self.0.corrected_by_ms.load(Ordering::Relaxed);
+        Correction { at_ms, by_ms }
     }
 
-    /// What this node tells its peers.
+    /// This node's agreed offset and latest correction, in the form in which it sends them to its
+    /// peers.
     pub fn opinion(&self) -> ClockOpinion {
         let agreed_offset_ms = match self.get() {
             ClockOffset::Agreed(offset_ms) => Some(offset_ms),
@@ -102,15 +102,12 @@ impl SharedClockOffset {
         }
     }
 
-    /// Changes the correction. It must be set before the offset that has caused it. Calls must not
-    /// overlap.
+    /// Records a forward jump of the agreed time. Call this before setting the offset that has
+    /// caused the jump. Calls must not overlap.
     pub fn set_correction(&self, correction: Correction) {
-        self.0
-            .corrected_by_ms
-            .store(correction.by_ms, Ordering::Relaxed);
-        self.0
-            .corrected_at_ms
-            .store(correction.at_ms, Ordering::Release);
+        let Correction { at_ms, by_ms } = correction;
+        self.0.corrected_by_ms.store(by_ms, Ordering::Relaxed);
+        self.0.corrected_at_ms.store(at_ms, Ordering::Release);
     }
 
     /// Converts an agreed time of the past to what the corrected clocks would have shown then.
@@ -138,7 +135,8 @@ impl SharedClockOffset {
     }
 }
 
-/// The time of a group on the node that leads it: `at_ms + shift_ms`, plus what it is `ahead`.
+/// The time of a group on the node that leads it. That time is the sum of the node's clock,
+/// `shift_ms`, and [`Clock::ahead_ms`].
 #[derive(Clone, Copy, prost::Message)]
 pub(super) struct Clock {
     /// The node's clock at the last reading, in milliseconds.
@@ -154,9 +152,10 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// The clock of a new leader, whose node's clock shows `now_ms`. The last entry has the
-    /// timestamp `stamp_ms`, or there is none if that is 0. `lag_ms` is the lag that the log has
-    /// recorded for it.
+    /// Starts the clock of a new leader, whose node's clock shows `now_ms`.
+    ///
+    /// `stamp_ms` is the timestamp of the last entry, or 0 if there is none. `lag_ms` is the lag
+    /// that the log has recorded for that entry.
     pub(super) fn start(
         now_ms: u64,
         offset: ClockOffset,
@@ -168,7 +167,8 @@ impl Clock {
             (ClockOffset::Agreed(offset_ms), Some(lag_ms)) => {
                 offset_ms.saturating_sub_unsigned(lag_ms)
             }
-            // A new group can catch up as long as it is empty, but it would stay ahead for long.
+            // A new group starts at the earliest clock: while it is empty it can jump forward, but
+            // if it were ahead, it would stay ahead for long.
             (ClockOffset::Disputed { earliest_ms }, _) if stamp_ms == 0 => earliest_ms,
             (ClockOffset::Disputed { .. }, _) | (ClockOffset::Agreed(_), None) => to_stamp_ms,
         };
@@ -182,12 +182,14 @@ impl Clock {
 
     /// Returns this clock, advanced to the node's time `now_ms`. No change of `offset` makes it
     /// jump.
-    pub(super) fn at(mut self, now_ms: u64, offset: ClockOffset) -> Self {
+    pub(super) fn advanced_to(mut self, now_ms: u64, offset: ClockOffset) -> Self {
         match now_ms.checked_sub(self.at_ms) {
             Some(passed_ms) => self.ahead = self.ahead.saturating_sub(passed_ms),
             None => self.add_ahead(self.at_ms - now_ms),
         }
         self.at_ms = now_ms;
+
+        // If the agreed time has fallen behind the group's time, slewing removes the difference.
         if let ClockOffset::Agreed(offset_ms) = offset
             && offset_ms < self.shift_ms
         {
@@ -197,23 +199,19 @@ impl Clock {
         self
     }
 
+    /// Adds `time_ms` to the part of the group's time that slewing has yet to remove.
     fn add_ahead(&mut self, time_ms: u64) {
-        self.ahead = self
-            .ahead
-            .saturating_add(time_ms.saturating_mul(SLEW_DIVISOR));
+        let units = time_ms.saturating_mul(SLEW_DIVISOR);
+        self.ahead = self.ahead.saturating_add(units);
     }
 
-    /// How far the group follows behind the agreed time; `None` while there is none.
+    /// How far the group's time lags behind the agreed time; `None` while the nodes agree on none.
     pub(super) fn lag_ms(self, offset: ClockOffset) -> Option<u64> {
-        match offset {
-            ClockOffset::Agreed(offset_ms) => Some(
-                offset_ms
-                    .saturating_sub(self.shift_ms)
-                    .max(0)
-                    .unsigned_abs(),
-            ),
-            ClockOffset::Disputed { .. } => None,
-        }
+        let ClockOffset::Agreed(offset_ms) = offset else {
+            return None;
+        };
+        let lag_ms = offset_ms.saturating_sub(self.shift_ms);
+        Some(lag_ms.max(0).unsigned_abs())
     }
 
     /// Returns this clock after a jump to the agreed time, if there is one and the group is behind
@@ -239,17 +237,19 @@ impl Clock {
 
     /// Converts the group time `time_ms` to a time on the node's clock.
     pub(super) fn local_time_ms(self, time_ms: u64) -> u64 {
-        let wait = time_ms.saturating_sub(self.time_ms());
-        let slewed = wait.saturating_mul(SLEW_DIVISOR).div_ceil(SLEW_DIVISOR - 1);
+        let wait_ms = time_ms.saturating_sub(self.time_ms());
+        let slewed_wait_ms = wait_ms
+            .saturating_mul(SLEW_DIVISOR)
+            .div_ceil(SLEW_DIVISOR - 1);
+        let slewed_ms = self.at_ms.saturating_add(slewed_wait_ms);
+
         // The group's time runs slow only while it is ahead. So it reaches `time_ms` no later than
         // the time that it follows.
         let unslewed_ms = time_ms.saturating_sub_signed(self.shift_ms);
-        self.at_ms
-            .saturating_add(slewed)
-            .min(unslewed_ms.max(self.at_ms))
+        slewed_ms.min(unslewed_ms.max(self.at_ms))
     }
 
-    /// The group's time.
+    /// The group's time at the last reading of the node's clock, in milliseconds.
     pub(super) fn time_ms(self) -> u64 {
         self.at_ms
             .saturating_add(self.ahead_ms())

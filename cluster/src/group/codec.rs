@@ -31,7 +31,36 @@ use prost_raft::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use warren_proto::transport::RepairMessage;
 
+use super::entry::decode_entry;
 use crate::NodeId;
+
+/// The length in bytes of the field `head_len`, with which every envelope begins.
+const PREFIX_LEN: usize = 4;
+
+/// The length in bytes of the fence: the sender's recovery epoch, which precedes the Raft message.
+const FENCE_LEN: usize = 8;
+
+/// The `head_len` that marks a log report.
+const REPORT_MARK: u32 = 0;
+
+/// The length in bytes of a log report without the `is_pair` byte.
+const REPORT_LEN: usize = 33;
+
+/// The length in bytes of a log report with the `is_pair` byte.
+const PAIR_REPORT_LEN: usize = REPORT_LEN + 1;
+
+/// The bytes in the place of `head_len` that mark a repair message.
+const REPAIR_MARK: [u8; PREFIX_LEN] = [u8::MAX; PREFIX_LEN];
+
+/// The types of the messages that a leader and its followers exchange while all is well.
+const ROUTINE_TYPES: [u8; 6] = [
+    MessageType::MsgAppend as u8,
+    MessageType::MsgAppendResponse as u8,
+    MessageType::MsgHeartbeat as u8,
+    MessageType::MsgHeartbeatResponse as u8,
+    MessageType::MsgReadIndex as u8,
+    MessageType::MsgReadIndexResp as u8,
+];
 
 /// Identifies the entry that a payload belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,7 +78,8 @@ impl EntryId {
     }
 }
 
-/// The placeholder that raft-rs gets instead of the payload.
+/// Returns the placeholder that raft-rs gets instead of `payload`: the payload's length, or nothing
+/// for an empty payload.
 pub(super) fn placeholder(payload: &[u8]) -> Vec<u8> {
     let len = u32::try_from(payload.len()).expect("a proposal is shorter than 4 GiB");
     if len == 0 {
@@ -82,21 +112,14 @@ pub(super) struct LogReport {
     pub(super) is_pair: bool,
 }
 
-const REPORT_LEN: usize = 33;
-/// The length of a report with `is_pair` set, which adds one byte.
-const PAIR_REPORT_LEN: usize = REPORT_LEN + 1;
-
+/// Encodes a log report as an envelope.
 pub(super) fn encode_report(report: &LogReport) -> Bytes {
-    let mut out = BytesMut::with_capacity(4 + PAIR_REPORT_LEN);
-    out.put_u32_le(0);
-    for number in [
-        report.from,
-        report.incarnation,
-        report.last_index,
-        report.applied,
-    ] {
-        out.put_u64_le(number);
-    }
+    let mut out = BytesMut::with_capacity(PREFIX_LEN + PAIR_REPORT_LEN);
+    out.put_u32_le(REPORT_MARK);
+    out.put_u64_le(report.from);
+    out.put_u64_le(report.incarnation);
+    out.put_u64_le(report.last_index);
+    out.put_u64_le(report.applied);
     out.put_u8(report.may_have_lost_log.into());
     if report.is_pair {
         out.put_u8(1);
@@ -104,12 +127,18 @@ pub(super) fn encode_report(report: &LogReport) -> Bytes {
     out.freeze()
 }
 
-/// Returns `None` if the bytes are not a valid log report.
+/// Decodes a log report. Returns `None` if the envelope is something else, or is malformed.
 pub(super) fn decode_report(mut bytes: &[u8]) -> Option<LogReport> {
-    let is_pair = bytes.len() == 4 + PAIR_REPORT_LEN;
-    if !(is_pair || bytes.len() == 4 + REPORT_LEN) || bytes.get_u32_le() != 0 {
+    let is_pair = match bytes.len().checked_sub(PREFIX_LEN)? {
+        REPORT_LEN => false,
+        PAIR_REPORT_LEN => true,
+        _ => return None,
+    };
+    let mark = bytes.get_u32_le();
+    if mark != REPORT_MARK {
         return None;
     }
+
     Some(LogReport {
         from: bytes.get_u64_le(),
         incarnation: bytes.get_u64_le(),
@@ -120,48 +149,46 @@ pub(super) fn decode_report(mut bytes: &[u8]) -> Option<LogReport> {
     })
 }
 
-const REPAIR_MARK: [u8; 4] = [u8::MAX; 4];
-
+/// Encodes a repair message as an envelope.
 pub(super) fn encode_repair(message: &RepairMessage) -> Bytes {
     let mut out = REPAIR_MARK.to_vec();
     prost::Message::encode(message, &mut out).expect("a Vec grows as needed");
     out.into()
 }
 
-/// Returns `None` if the bytes are not a valid repair message.
+/// Decodes a repair message. Returns `None` if the envelope is something else, or is malformed.
 pub(super) fn decode_repair(bytes: &Bytes) -> Option<RepairMessage> {
-    prost::Message::decode(bytes.slice_ref(bytes.strip_prefix(&REPAIR_MARK)?)).ok()
+    let encoded = bytes.strip_prefix(&REPAIR_MARK)?;
+    prost::Message::decode(bytes.slice_ref(encoded)).ok()
 }
-
-/// The length in bytes of the fence: the sender's recovery epoch, which precedes the Raft message.
-const FENCE_LEN: usize = 8;
 
 /// A decoded message, with its sender's recovery epoch and its entries' payloads, which are slices
 /// of the envelope.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Decoded {
+pub(super) struct DecodedMessage {
     pub(super) message: Message,
     pub(super) payloads: Vec<(EntryId, Bytes)>,
     /// The sender's recovery epoch.
     pub(super) recovery_epoch: u64,
 }
 
-/// Encodes `message` with the sender's `recovery_epoch`. `payload` looks up the payload for each
-/// placeholder.
+/// Encodes `message` as an envelope, with the sender's `recovery_epoch`. `find_payload` looks up
+/// the payload for each placeholder.
 pub(super) fn encode<E>(
     message: &Message,
     recovery_epoch: u64,
-    mut payload: impl FnMut(EntryId) -> Result<Bytes, E>,
+    mut find_payload: impl FnMut(EntryId) -> Result<Bytes, E>,
 ) -> Result<Bytes, E> {
-    let payloads: Vec<Bytes> = message
-        .entries
-        .iter()
-        .filter(|entry| placeholder_len(entry).is_some())
-        .map(|entry| payload(EntryId::of(entry)))
-        .collect::<Result<_, E>>()?;
+    let mut payloads = Vec::new();
+    for entry in &message.entries {
+        if placeholder_len(entry).is_some() {
+            payloads.push(find_payload(EntryId::of(entry))?);
+        }
+    }
+
     let head_len = FENCE_LEN + message.encoded_len();
-    let mut out =
-        BytesMut::with_capacity(4 + head_len + payloads.iter().map(Bytes::len).sum::<usize>());
+    let payloads_len: usize = payloads.iter().map(Bytes::len).sum();
+    let mut out = BytesMut::with_capacity(PREFIX_LEN + head_len + payloads_len);
     out.put_u32_le(u32::try_from(head_len).expect("a message without its payloads is short"));
     out.put_u64_le(recovery_epoch);
     message
@@ -174,31 +201,22 @@ pub(super) fn encode<E>(
 }
 
 /// Whether an envelope has one of the messages that a leader and its followers exchange while all
-/// is well.
+/// is well: an append, a heartbeat, a leadership confirmation, or the answer to one of these.
 pub fn is_routine(mut bytes: &[u8]) -> bool {
-    use MessageType::{
-        MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse, MsgReadIndex,
-        MsgReadIndexResp,
-    };
-    /// The key of a message's first field, which is its type.
+    /// The protobuf key of a message's first field, which is its type.
     const TYPE_KEY: u8 = 1 << 3;
-    let routine = [
-        MsgAppend,
-        MsgAppendResponse,
-        MsgHeartbeat,
-        MsgHeartbeatResponse,
-        MsgReadIndex,
-        MsgReadIndexResp,
-    ];
-    let head = bytes
-        .try_get_u32_le()
-        .ok()
-        .and_then(|head_len| bytes.get(FENCE_LEN..head_len as usize));
-    matches!(head, Some(&[TYPE_KEY, kind, ..]) if routine.map(|known| known as u8).contains(&kind))
+
+    let Ok(head_len) = bytes.try_get_u32_le() else {
+        return false;
+    };
+    match bytes.get(FENCE_LEN..head_len as usize) {
+        Some([TYPE_KEY, message_type, ..]) => ROUTINE_TYPES.contains(message_type),
+        _ => false,
+    }
 }
 
 /// Decodes a Raft message with its payloads. Returns `None` if the bytes are malformed.
-pub(super) fn decode(mut bytes: Bytes) -> Option<Decoded> {
+pub(super) fn decode(mut bytes: Bytes) -> Option<DecodedMessage> {
     let head_len = bytes.try_get_u32_le().ok()? as usize;
     if bytes.len() < head_len {
         return None;
@@ -206,39 +224,59 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<Decoded> {
     let mut head = bytes.split_to(head_len);
     let recovery_epoch = head.try_get_u64_le().ok()?;
     let message = Message::decode(head).ok()?;
+
     // The accessors of raft-rs panic on an unknown message type or entry type.
-    let known = |entry: &Entry| EntryType::from_i32(entry.entry_type).is_some();
-    if MessageType::from_i32(message.msg_type).is_none() || !message.entries.iter().all(known) {
-        return None;
-    }
+    MessageType::from_i32(message.msg_type)?;
+
     let mut payloads = Vec::new();
     for entry in &message.entries {
-        let normal = entry.get_entry_type() == EntryType::EntryNormal;
-        match placeholder_len(entry) {
-            Some(len) if len > 0 && len <= bytes.len() => {
-                payloads.push((EntryId::of(entry), bytes.split_to(len)))
-            }
-            None if entry.data.is_empty() || !normal => {}
-            Some(_) | None => return None,
+        let entry_type = EntryType::from_i32(entry.entry_type)?;
+        if entry_type != EntryType::EntryNormal || entry.data.is_empty() {
+            continue;
         }
+        let payload_len = placeholder_len(entry)?;
+        if payload_len == 0 || payload_len > bytes.len() {
+            return None;
+        }
+        payloads.push((EntryId::of(entry), bytes.split_to(payload_len)));
     }
-    bytes.is_empty().then_some(Decoded {
+
+    if !bytes.is_empty() {
+        return None;
+    }
+    Some(DecodedMessage {
         message,
         payloads,
         recovery_epoch,
     })
 }
 
-/// Where an encoded Raft message has the payloads that its entries give to the state machine.
+/// Returns the byte ranges of the encoded Raft `message` that hold its entries' proposals: their
+/// data without the entry headers. Returns none if the message is malformed.
 pub fn proposals(message: &Bytes) -> impl Iterator<Item = Range<usize>> {
-    let payloads = decode(message.clone())
-        .map(|decoded| decoded.payloads)
-        .unwrap_or_default();
-    let mut end = message.len() - payloads.iter().map(|(_, data)| data.len()).sum::<usize>();
+    let payloads = match decode(message.clone()) {
+        Some(decoded) => decoded.payloads,
+        None => Vec::new(),
+    };
+
+    // The payloads are the end of the envelope, and each ends with its proposal.
+    let payloads_len: usize = payloads.iter().map(|(_, data)| data.len()).sum();
+    let mut end = message.len() - payloads_len;
     payloads.into_iter().filter_map(move |(_, data)| {
         end += data.len();
-        super::decode_entry(&data).map(|(_, _, proposal)| end - proposal.len()..end)
+        let proposal = decode_entry(&data)?.payload;
+        Some(end - proposal.len()..end)
     })
+}
+
+/// The index of the snapshot that an encoded Raft message announces. Returns `None` for any other
+/// message.
+pub(super) fn announced_snapshot_index(envelope: &[u8]) -> Option<u64> {
+    let message = decode(Bytes::copy_from_slice(envelope))?.message;
+    if message.get_msg_type() != MessageType::MsgSnapshot {
+        return None;
+    }
+    Some(message.get_snapshot().get_metadata().index)
 }
 
 #[cfg(test)]
@@ -297,7 +335,7 @@ mod tests {
     #[test]
     fn payloads_travel_beside_the_message() {
         let (message, payloads) = message();
-        let decoded = Decoded {
+        let decoded = DecodedMessage {
             message,
             payloads,
             recovery_epoch: 7,
@@ -306,7 +344,7 @@ mod tests {
         let end = encoded().len();
         assert_eq!(
             proposals(&encoded()).last(),
-            Some(end - 70_000 + crate::group::ENTRY_HEADER_LEN..end)
+            Some(end - 70_000 + crate::group::entry::ENTRY_HEADER_LEN..end)
         );
     }
 

@@ -8,11 +8,11 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use raft::Progress;
 use raft::eraftpb::Snapshot;
-use raft::{Progress, StateRole};
 use warren_proto::transport::LogSummary;
 
-use super::storage::Renewal;
+use super::storage::SnapshotRenewal;
 use super::{ACTIVE_TICKS, Effect, Error, GroupCore, check_version, terms};
 use crate::log::{self, LogStore, ReplicaState, Write};
 use crate::machine::{Machine, RestoreError, Stamp};
@@ -21,182 +21,247 @@ use crate::{GroupId, NodeId};
 
 /// A snapshot is not due until the log has grown by this multiple of the last snapshot's size. This
 /// bounds the write amplification from snapshots.
-const SNAPSHOT_SHARE: u64 = 8;
+const SNAPSHOT_GROWTH_FACTOR: u64 = 8;
 
 /// A due snapshot is postponed for lagging peers until the log has grown by this multiple of the
 /// amount that made the snapshot due.
-const HOLD_SHARE: u64 = 4;
+const POSTPONE_FACTOR: u64 = 4;
 
 /// However few entries are live, a reachable member may lag by this multiple of
 /// `Options::snapshot_log_bytes`. By default that is as much as can be in flight to it.
-const CATCH_UP_SHARE: u64 = 16;
+const CATCH_UP_FACTOR: u64 = 16;
 
-/// In a snapshot, a shared body costs a reference, which is at most this part of it. The body
-/// itself is sent once for all groups, and only to a node that lacks it.
-pub(super) const REFERENCE_PART: u64 = 32;
+/// A shared body is at least this many times as large as the reference that stands for it in a
+/// snapshot. The body itself is sent once for all groups, and only to a node that lacks it.
+pub(super) const BODY_TO_REFERENCE_RATIO: u64 = 32;
 
 /// One request to the writer removes at most this many ranges of freed entries. A purge can free a
 /// million scattered entries, and the writer shares its time among groups only between requests.
 const REMOVED_RANGES_MAX: usize = 1_024;
 
+/// The space that a poll frees at the request of the replica's owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reclaim {
+    /// Remove the entries in the compacted part of the log that are no longer live.
+    FreedEntries,
+    /// Also take a snapshot, and compact the log up to the last applied entry.
+    AppliedLog,
+}
+
+/// Where the stager has stored a peer's snapshot.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StagedSnapshot {
+    pub(super) generation: u32,
+    /// The number of chunks of machine state.
+    pub(super) chunks: u32,
+}
+
+/// Describes the snapshot from which a machine was restored.
+#[derive(Default)]
+pub(super) struct RestoredSnapshot {
+    /// The size of the snapshot's chunks.
+    pub(super) bytes: u64,
+    /// The highest version and the last timestamp of the entries that the snapshot covers.
+    pub(super) stamp: Stamp,
+}
+
 impl<M: Machine> GroupCore<M> {
-    /// Whether a reachable peer still needs data that the next snapshot would remove: the stored
-    /// snapshot, which it is receiving, or the remaining entries before that snapshot.
-    fn is_snapshot_needed(&mut self) -> bool {
-        let raft = &self.raw.raft;
-        if raft.state != StateRole::Leader {
+    /// Forgets the snapshots in flight whose receivers have acknowledged them, have left or are
+    /// down. A replica that no longer leads forgets all.
+    fn prune_snapshots_in_flight(&mut self) {
+        if !self.is_raft_leader() {
             self.snapshots_in_flight.clear();
+            return;
+        }
+        self.snapshots_in_flight.retain(|peer, snapshot_index| {
+            let progress = self.raw_node.raft.prs().get(*peer);
+            let is_pending = progress.is_some_and(|progress| progress.matched < *snapshot_index);
+            is_pending && !self.unreachable.contains(peer)
+        });
+    }
+
+    /// Whether a reachable peer still needs data that the next snapshot would remove: the stored
+    /// snapshot, which it is receiving, or the remaining entries before that snapshot. Brings
+    /// `snapshots_in_flight` up to date first.
+    fn check_peers_need_old_snapshot(&mut self) -> bool {
+        self.prune_snapshots_in_flight();
+        if !self.is_raft_leader() {
             return false;
         }
-        let progress = |peer: NodeId| {
-            raft.prs()
-                .get(peer)
-                .filter(|_| !self.unreachable.contains(&peer))
-        };
-        self.snapshots_in_flight.retain(|peer, index| {
-            progress(*peer).is_some_and(|progress| progress.matched < *index)
-        });
-        let state = &self.raw.store().state;
-        !self.snapshots_in_flight.is_empty()
-            || raft.prs().iter().any(|(peer, progress)| {
-                let lacks =
-                    (state.compacted_index..state.snapshot_index).contains(&progress.matched);
-                lacks && *peer != self.node && !self.unreachable.contains(peer)
-            })
+        if !self.snapshots_in_flight.is_empty() {
+            return true;
+        }
+
+        let retained = self.state().compacted_index..self.state().snapshot_index;
+        self.raw_node.raft.prs().iter().any(|(peer, progress)| {
+            self.is_reachable_peer(*peer) && retained.contains(&progress.matched)
+        })
     }
 
-    /// The index up to which a new snapshot compacts the log: that of the previous one, so that a
-    /// replica that was away briefly needs only the log, or less for a member that is further
-    /// behind.
+    /// The index up to which a new snapshot compacts the log.
+    ///
+    /// That is the index of the previous snapshot, so that a replica that was away briefly needs
+    /// only the log. It is lower if a member is further behind, and the entries that it lacks are
+    /// cheaper to send than a snapshot.
     fn compaction_point(&self) -> u64 {
-        let raft = &self.raw.raft;
-        let state = &self.raw.store().state;
+        let state = self.state();
         let snapshot_cost = self.snapshot_cost();
-        let needed_after = |(peer, progress): (&NodeId, &Progress)| {
-            let is_away = self.unreachable.contains(peer);
-            let held = match raft.state {
-                StateRole::Leader => self.held_by(*peer, progress)?,
-                // A follower may be the next leader.
-                _ => self.held_by_all.max(state.compacted_index),
+        let catch_up_bytes = self
+            .options
+            .snapshot_log_bytes
+            .saturating_mul(CATCH_UP_FACTOR);
+
+        let mut index = state.snapshot_index;
+        for (&member, progress) in self.raw_node.raft.prs().iter() {
+            let needed_after = if self.is_raft_leader() {
+                self.log_needed_by(member, progress)
+            } else {
+                // A follower may be the next leader, so it keeps what its leader keeps.
+                Some(self.log_needed_after.max(state.compacted_index))
             };
-            let slack = if is_away {
+            let Some(needed_after) = needed_after else {
+                continue;
+            };
+
+            let slack_bytes = if self.is_down(member) {
                 0
             } else {
-                self.options
-                    .snapshot_log_bytes
-                    .saturating_mul(CATCH_UP_SHARE)
+                catch_up_bytes
             };
-            let is_cheaper = retained_after(state, held) <= slack.saturating_add(2 * snapshot_cost);
-            is_cheaper.then_some(held)
-        };
-        raft.prs()
-            .iter()
-            .filter_map(needed_after)
-            .fold(state.snapshot_index, u64::min)
-    }
-
-    /// About the size of a snapshot with its live entries, in bytes.
-    pub(super) fn snapshot_cost(&self) -> u64 {
-        let shared_bytes = self.raw.store().shared_bytes();
-        self.machine
-            .live_bytes()
-            .saturating_sub(shared_bytes - shared_bytes / REFERENCE_PART)
-    }
-
-    /// On a leader: the index after which a member needs the log. `None` if it needs a snapshot.
-    pub(super) fn held_by(&self, peer: NodeId, progress: &Progress) -> Option<u64> {
-        let compacted = self.raw.store().state.compacted_index;
-        match progress
-            .matched
-            .max(self.snapshots_in_flight.get(&peer).copied().unwrap_or(0))
-        {
-            // A new leader does not know yet what the member has.
-            0 => Some(compacted),
-            held => (held >= compacted).then_some(held),
+            let lacking_bytes = retained_bytes_after(state, needed_after);
+            if lacking_bytes <= slack_bytes.saturating_add(2 * snapshot_cost) {
+                index = index.min(needed_after);
+            }
         }
+        index
+    }
+
+    /// Estimates the bytes that it takes to send a snapshot with its live entries.
+    pub(super) fn snapshot_cost(&self) -> u64 {
+        // A snapshot has only references to its shared bodies.
+        let shared_bytes = self.raw_node.store().shared_bytes();
+        let saved_bytes = shared_bytes - shared_bytes / BODY_TO_REFERENCE_RATIO;
+        self.machine.live_bytes().saturating_sub(saved_bytes)
+    }
+
+    /// On a leader: the index after which `member` needs the log. `None` if it needs a snapshot.
+    pub(super) fn log_needed_by(&self, member: NodeId, progress: &Progress) -> Option<u64> {
+        let compacted_index = self.state().compacted_index;
+        let snapshot_in_flight = self.snapshots_in_flight.get(&member).copied();
+        let member_index = progress.matched.max(snapshot_in_flight.unwrap_or(0));
+        if member_index == 0 {
+            // A new leader does not know yet what the member has.
+            Some(compacted_index)
+        } else if member_index >= compacted_index {
+            Some(member_index)
+        } else {
+            None
+        }
+    }
+
+    /// Decides whether to take a snapshot now: the log has grown enough, and either no peer needs
+    /// the old snapshot, or the new one cannot be postponed any longer.
+    fn decide_on_snapshot(&mut self) -> bool {
+        let due_bytes = SNAPSHOT_GROWTH_FACTOR * self.snapshot_bytes;
+        let due_bytes = due_bytes.max(self.options.snapshot_log_bytes);
+        if self.log_bytes_since_snapshot < due_bytes || !self.has_applied_since_snapshot() {
+            return false;
+        }
+        if self.log_bytes_since_snapshot >= due_bytes.saturating_mul(POSTPONE_FACTOR) {
+            return true;
+        }
+        !self.check_peers_need_old_snapshot()
+    }
+
+    /// Whether the machine has applied entries that the stored snapshot does not cover.
+    pub(super) fn has_applied_since_snapshot(&self) -> bool {
+        self.applied > self.state().snapshot_index
     }
 
     /// Removes compacted entries that are no longer live, and takes a snapshot once the log has
     /// grown enough.
     pub(super) fn compact(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        let enough = self
-            .options
-            .snapshot_log_bytes
-            .max(SNAPSHOT_SHARE * self.snapshot_bytes);
-        let grown = self.log_bytes_since_snapshot;
-        let due = grown >= enough
-            && self.applied > self.raw.store().state.snapshot_index
-            && (grown >= enough.saturating_mul(HOLD_SHARE) || !self.is_snapshot_needed());
+        let is_snapshot_due = self.decide_on_snapshot();
         let mut writes = Vec::new();
+
         // One poll can apply several `Ready`s, and the shell submits all their writes before the
         // machine's effects are performed. Those effects may read the entries that this poll frees,
         // so only the first `Ready` removes any.
-        if std::mem::take(&mut self.may_remove_freed) {
+        if self.may_remove_freed {
+            self.may_remove_freed = false;
             self.remove_freed(&mut writes, out);
         }
         self.machine.take_freed(&mut self.freed);
-        if due {
-            self.store_snapshot(self.compaction_point(), &mut writes);
+
+        if is_snapshot_due {
+            self.compact_and_store_snapshot(self.compaction_point(), &mut writes);
         }
         if !writes.is_empty() {
-            out.push(Effect::Write {
-                writes,
-                sync: false,
-                number: None,
-            });
+            out.push(Effect::unsynced_write(writes));
         }
     }
 
     /// The size of the applied entries that are stored whether or not they are live, in bytes.
     pub fn uncompacted_bytes(&self) -> u64 {
-        self.raw.store().state.retained_bytes + self.log_bytes_since_snapshot
+        self.raw_node.store().state.retained_bytes + self.log_bytes_since_snapshot
     }
 
-    /// Whether the log has entries that its snapshot covers. [`GroupCore::uncompacted_bytes`] then
-    /// is an estimate.
+    /// Whether the log still has uncompacted entries that its snapshot covers. If it has,
+    /// [`GroupCore::uncompacted_bytes`] is only an estimate.
     pub fn has_retained_entries(&self) -> bool {
-        let state = &self.raw.store().state;
+        let state = &self.raw_node.store().state;
         state.compacted_index < state.snapshot_index
     }
 
     /// Whether compacted entries that are no longer live wait for the next applied entry to be
     /// removed.
     pub fn has_freed_entries(&self) -> bool {
-        let compacted = self.raw.store().state.compacted_index;
+        let compacted = self.raw_node.store().state.compacted_index;
         self.freed.iter().any(|index| *index <= compacted)
     }
 
-    /// Removes the freed entries without waiting for further entries. With `compacts`, also takes a
-    /// snapshot and removes every applied entry that is not live, unless a reachable peer still
-    /// lacks one. [`GroupCore::poll`] must follow.
-    pub fn reclaim(&mut self, compacts: bool) {
-        let raft = &self.raw.raft;
-        let is_served = |(peer, progress): (&NodeId, &Progress)| {
-            progress.matched >= self.applied || self.unreachable.contains(peer)
+    /// Removes the freed entries without waiting for further entries. With `should_compact`, also
+    /// takes a snapshot and removes every applied entry that is not live, unless a reachable peer
+    /// still lacks one. [`GroupCore::poll`] must follow.
+    pub fn reclaim(&mut self, should_compact: bool) {
+        self.reclaim = if should_compact && self.can_compact_applied_log() {
+            Some(Reclaim::AppliedLog)
+        } else {
+            Some(Reclaim::FreedEntries)
         };
-        let is_replicated = raft.state != StateRole::Leader || raft.prs().iter().all(is_served);
-        // raft-rs must not find entries compacted that it does not know to be persisted and
-        // applied.
-        let is_settled = self.writes_in_flight.is_empty() && raft.raft_log.applied == self.applied;
-        self.reclaim =
-            Some(compacts && is_replicated && is_settled && self.uncompacted_bytes() > 0);
     }
 
+    /// Whether the log has applied entries to compact, none of which raft-rs or a reachable peer
+    /// still needs.
+    fn can_compact_applied_log(&self) -> bool {
+        let raft = &self.raw_node.raft;
+        let has_lagging_peer = self.is_raft_leader()
+            && raft
+                .prs()
+                .iter()
+                .any(|(peer, progress)| progress.matched < self.applied && !self.is_down(*peer));
+
+        // raft-rs must not find entries compacted that it does not know to be persisted and
+        // applied.
+        let is_raft_up_to_date =
+            self.writes_in_flight.is_empty() && raft.raft_log.applied == self.applied;
+
+        !has_lagging_peer && is_raft_up_to_date && self.uncompacted_bytes() > 0
+    }
+
+    /// Emits the writes that [`GroupCore::reclaim`] has asked for, if any.
     pub(super) fn poll_reclaim(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        let Some(compacts) = self.reclaim.take() else {
+        let Some(reclaim) = self.reclaim.take() else {
             return;
         };
+
         let mut writes = Vec::new();
         self.remove_freed(&mut writes, out);
-        if compacts {
-            self.store_snapshot(self.applied, &mut writes);
+        if reclaim == Reclaim::AppliedLog {
+            self.compact_and_store_snapshot(self.applied, &mut writes);
         }
         if !writes.is_empty() {
-            out.push(Effect::Write {
-                writes,
-                sync: false,
-                number: None,
-            });
+            out.push(Effect::unsynced_write(writes));
         }
     }
 
@@ -208,108 +273,88 @@ impl<M: Machine> GroupCore<M> {
         writes: &mut Vec<Write>,
         out: &mut Vec<Effect<M::Effect>>,
     ) {
-        let group = self.group;
-        let state = &mut self.raw.mut_store().state;
-        let generation = state.generation;
-        let compacted = state.compacted_index;
-        state.freed.clear();
-        self.freed.retain(|index| *index <= compacted);
+        self.state_mut().freed.clear();
+        let compacted_index = self.state().compacted_index;
+        self.freed.retain(|index| *index <= compacted_index);
         assert!(
             !self.freed.iter().any(|index| self.machine.is_live(*index)),
             "a live entry is never removed"
         );
         self.spare.note_freed(self.freed.len() as u64);
+
         self.freed.sort_unstable();
         let mut ranges = to_ranges(&self.freed);
         self.freed.clear();
+
         while ranges.len() > REMOVED_RANGES_MAX {
-            let part = Write::Remove {
-                group,
-                generation,
-                ranges: ranges.split_off(ranges.len() - REMOVED_RANGES_MAX),
-            };
-            out.push(Effect::Write {
-                writes: vec![part],
-                sync: false,
-                number: None,
-            });
+            let last_ranges = ranges.split_off(ranges.len() - REMOVED_RANGES_MAX);
+            out.push(Effect::unsynced_write(vec![self.remove_write(last_ranges)]));
         }
         if !ranges.is_empty() {
-            writes.push(Write::Remove {
-                group,
-                generation,
-                ranges,
-            });
+            writes.push(self.remove_write(ranges));
+        }
+    }
+
+    /// Returns the write that removes the entries with these indexes from this replica's log.
+    pub(super) fn remove_write(&self, ranges: Vec<Range<u64>>) -> Write {
+        Write::Remove {
+            group: self.group,
+            generation: self.state().generation,
+            ranges,
         }
     }
 
     /// Takes a snapshot if a member needs one, and the stored snapshot does not list that member or
     /// is too old.
     pub(super) fn store_wanted_snapshot(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        let mut is_wanted = self.raw.store().snapshot_wanted.take();
-        if self.raw.store().renewal.get() == Renewal::Wanted {
-            self.raw.store().renewal.set(Renewal::Done);
+        let mut is_wanted = self.raw_node.store().is_snapshot_wanted.take();
+        if self.raw_node.store().renewal.get() == SnapshotRenewal::Wanted {
+            self.raw_node.store().renewal.set(SnapshotRenewal::Done);
             self.active_ticks = ACTIVE_TICKS;
-            is_wanted |= !self.is_snapshot_needed();
+            let is_old_snapshot_needed = self.check_peers_need_old_snapshot();
+            if !is_old_snapshot_needed {
+                is_wanted = true;
+            }
         }
-        if is_wanted && self.applied > self.raw.store().state.snapshot_index {
+
+        if is_wanted && self.has_applied_since_snapshot() {
             let mut writes = Vec::new();
-            self.store_snapshot(self.compaction_point(), &mut writes);
-            out.push(Effect::Write {
-                writes,
-                sync: false,
-                number: None,
-            });
+            self.compact_and_store_snapshot(self.compaction_point(), &mut writes);
+            out.push(Effect::unsynced_write(writes));
             // Stay active, so that the next heartbeat makes the leader try again to send the
             // snapshot.
             self.active_ticks = ACTIVE_TICKS;
         }
     }
 
-    /// Takes a snapshot, and compacts the log up to `compacted` if it is not compacted that far.
-    pub(super) fn store_snapshot(&mut self, compacted: u64, writes: &mut Vec<Write>) {
-        let ReplicaState {
-            generation,
-            snapshot_index: old_index,
-            ..
-        } = self.raw.store().state;
+    /// Compacts the log up to `index`, if it is not compacted that far, and takes a snapshot.
+    fn compact_and_store_snapshot(&mut self, index: u64, writes: &mut Vec<Write>) {
+        self.compact_to(index, writes);
+        self.store_snapshot(writes);
+    }
+
+    /// Takes a snapshot of the machine. Adds the writes that replace the stored snapshot with it,
+    /// and that store the replica state.
+    pub(super) fn store_snapshot(&mut self, writes: &mut Vec<Write>) {
         let group = self.group;
+        let generation = self.state().generation;
+        let old_snapshot_index = self.state().snapshot_index;
         let snapshot_index = self.applied;
-        self.compact_to(compacted, writes);
+
         let chunks = if snapshot_index > 0 {
             self.machine.snapshot()
         } else {
             Vec::new()
         };
         self.snapshot_bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
-        let grown = std::mem::take(&mut self.log_bytes_since_snapshot);
-        let state = &mut self.raw.mut_store().state;
-        state.snapshot_index = snapshot_index;
-        state.snapshot_term = terms::at(&state.terms, snapshot_index);
-        state.snapshot_chunks = chunks.len() as u32;
-        state.voters.clone_from(&self.members);
-        state.learners.clone_from(&self.learners);
-        state.commit = state.commit.max(snapshot_index);
-        state.retained_bytes += if state.compacted_index < snapshot_index {
-            grown
-        } else {
-            0
-        };
-        // Persist the list of freed entries, because the process may restart before a later poll
-        // removes them.
-        state.freed = self
-            .freed
-            .iter()
-            .copied()
-            .filter(|index| *index <= state.compacted_index)
-            .collect();
-        state.lost.retain(|index| self.machine.is_live(*index));
+        self.record_snapshot_in_state(chunks.len() as u32);
+
         // The old snapshot goes first, because the new one may have the same index.
-        if old_index > 0 {
+        if old_snapshot_index > 0 {
             writes.push(Write::RemoveSnapshot {
                 group,
                 generation,
-                snapshot_index: old_index,
+                snapshot_index: old_snapshot_index,
             });
         }
         for (number, data) in (0..).zip(chunks) {
@@ -321,155 +366,200 @@ impl<M: Machine> GroupCore<M> {
                 data,
             });
         }
-        writes.push(Write::State {
-            group,
-            state: state.clone(),
-        });
+        writes.push(self.state_write());
     }
 
-    /// Removes the entries up to `index` that are not live. `writes` must go on to store the
-    /// replica's state, with a snapshot of the present machine.
+    /// Makes the replica state describe a snapshot of `chunk_count` chunks at the applied index.
+    fn record_snapshot_in_state(&mut self, chunk_count: u32) {
+        let state = &mut self.raw_node.mut_store().state;
+        state.snapshot_index = self.applied;
+        state.snapshot_term = terms::at(&state.terms, self.applied);
+        state.snapshot_chunks = chunk_count;
+        state.voters.clone_from(&self.members);
+        state.learners.clone_from(&self.learners);
+        state.commit = state.commit.max(self.applied);
+
+        if state.compacted_index < self.applied {
+            state.retained_bytes += self.log_bytes_since_snapshot;
+        }
+        self.log_bytes_since_snapshot = 0;
+
+        // Persist the list of freed entries, because the process may restart before a later poll
+        // removes them.
+        let freed = self.freed.iter().copied();
+        state.freed = freed
+            .filter(|index| *index <= state.compacted_index)
+            .collect();
+        state.lost.retain(|index| self.machine.is_live(*index));
+    }
+
+    /// Removes the entries up to `index` that are not live. The caller must make sure that `writes`
+    /// also stores the replica state, and that the stored snapshot is of the present machine.
     pub(super) fn compact_to(&mut self, index: u64, writes: &mut Vec<Write>) {
         assert!(index <= self.applied, "only applied entries are compacted");
-        let state = &mut self.raw.mut_store().state;
-        if index <= state.compacted_index {
+        let old_compacted_index = self.state().compacted_index;
+        if index <= old_compacted_index {
             return;
         }
-        let mut live = self.machine.live();
-        terms::prune(&mut state.terms, index, &live);
-        live.extend(to_ranges(&self.freed));
-        live.sort_unstable_by_key(|range| range.start);
-        let ranges = gaps(state.compacted_index + 1..index + 1, &live);
-        if !ranges.is_empty() {
-            writes.push(Write::Remove {
-                group: self.group,
-                generation: state.generation,
-                ranges,
-            });
+
+        let mut kept_ranges = self.machine.live();
+        terms::prune(&mut self.state_mut().terms, index, &kept_ranges);
+
+        // Pending effects may still read the entries that were just freed.
+        kept_ranges.extend(to_ranges(&self.freed));
+        kept_ranges.sort_unstable_by_key(|range| range.start);
+        let removed_ranges = gaps(old_compacted_index + 1..index + 1, &kept_ranges);
+        if !removed_ranges.is_empty() {
+            writes.push(self.remove_write(removed_ranges));
         }
-        state.retained_bytes = retained_after(state, index);
-        (state.compacted_index, state.compacted_term) = (index, terms::at(&state.terms, index));
+
+        let state = self.state_mut();
+        state.retained_bytes = retained_bytes_after(state, index);
+        state.compacted_index = index;
+        state.compacted_term = terms::at(&state.terms, index);
     }
 
-    /// Installs the staged snapshot that `snapshot` announces.
-    pub(super) fn install(
+    /// Installs the staged snapshot that `snapshot` announces: restores the machine from it, and
+    /// adds the writes that make its generation replace this replica's log.
+    pub(super) fn install_snapshot(
         &mut self,
         snapshot: &Snapshot,
         writes: &mut Vec<Write>,
     ) -> Result<(), Error> {
-        let metadata = snapshot.get_metadata();
+        let index = snapshot.get_metadata().index;
         assert!(
-            metadata.index >= self.applied,
+            index >= self.applied,
             "a snapshot never undoes applied entries"
         );
-        let (generation, chunks) = self
-            .staged
+        let staged = self
+            .staged_snapshot
             .take()
             .expect("raft-rs accepts only a snapshot that was staged");
-        let view = self.raw.mut_store();
-        let old = view.state.clone();
+        let old_generation = self.state().generation;
         assert_ne!(
-            generation, old.generation,
+            staged.generation, old_generation,
             "a snapshot is staged beside the log that it replaces"
         );
-        let LogSummary {
-            mut terms,
-            mut lost,
-            ..
-        } = prost::Message::decode(&snapshot.data[..]).unwrap_or_default();
-        terms::end_with(&mut terms, metadata.index, metadata.term);
-        lost.sort_unstable();
-        let state = ReplicaState {
-            commit: metadata.index,
-            snapshot_index: metadata.index,
-            snapshot_term: metadata.term,
-            compacted_index: metadata.index,
-            compacted_term: metadata.term,
-            voters: metadata.get_conf_state().voters.clone(),
-            learners: metadata.get_conf_state().learners.clone(),
-            generation,
-            snapshot_chunks: chunks,
-            retained_bytes: 0,
-            freed: Vec::new(),
-            lost,
-            verifies_again_at: 0,
-            terms,
-            ..old
-        };
-        let store = view.store().clone();
+
+        let state = state_after_install(self.state(), snapshot, staged);
+        let store = &**self.raw_node.store().store();
         let versions = &self.options.versions;
-        let (snapshot_bytes, stamp) =
-            restore(&*store, self.group, &state, &mut self.machine, versions)?;
-        self.snapshot_bytes = snapshot_bytes;
-        self.last_time_ms = self.last_time_ms.max(stamp.time_ms);
-        self.version = self.version.max(stamp.version);
-        view.reset(state.clone());
-        self.applied = metadata.index;
-        self.last_change_index = metadata.index;
+        let restored = restore(store, self.group, &state, &mut self.machine, versions)?;
+        self.snapshot_bytes = restored.bytes;
+        self.last_time_ms = self.last_time_ms.max(restored.stamp.time_ms);
+        self.version = self.version.max(restored.stamp.version);
+
+        self.raw_node.mut_store().reset(state);
+        self.applied = index;
+        self.last_change_index = index;
         self.log_bytes_since_snapshot = 0;
         // These were entries of the old generation.
         self.freed.clear();
-        writes.push(Write::State {
-            group: self.group,
-            state,
-        });
+
+        writes.push(self.state_write());
         writes.push(Write::DropGeneration {
             group: self.group,
-            generation: old.generation,
+            generation: old_generation,
         });
         Ok(())
     }
+
+    /// Deletes a staged snapshot that raft-rs has ignored, because the log has caught up in the
+    /// meantime. Must follow the handling of all `Ready`s, which would have installed it.
+    pub(super) fn drop_ignored_snapshot(&mut self, out: &mut Vec<Effect<M::Effect>>) {
+        if let Some(staged) = self.staged_snapshot.take() {
+            out.push(Effect::unsynced_write(vec![Write::DropGeneration {
+                group: self.group,
+                generation: staged.generation,
+            }]));
+        }
+    }
 }
 
-/// Restores the machine from the stored snapshot, if there is one. Returns the snapshot's size in
-/// bytes, and the highest version and last timestamp of the entries that it covers. Fails if this
-/// node does not support its version.
+/// Returns the state of a replica whose log was replaced by a peer's `snapshot`.
+fn state_after_install(
+    old_state: &ReplicaState,
+    snapshot: &Snapshot,
+    staged: StagedSnapshot,
+) -> ReplicaState {
+    let metadata = snapshot.get_metadata();
+    let mut summary: LogSummary = prost::Message::decode(&snapshot.data[..]).unwrap_or_default();
+    terms::end_with(&mut summary.terms, metadata.index, metadata.term);
+    summary.lost.sort_unstable();
+
+    ReplicaState {
+        commit: metadata.index,
+        snapshot_index: metadata.index,
+        snapshot_term: metadata.term,
+        compacted_index: metadata.index,
+        compacted_term: metadata.term,
+        voters: metadata.get_conf_state().voters.clone(),
+        learners: metadata.get_conf_state().learners.clone(),
+        generation: staged.generation,
+        snapshot_chunks: staged.chunks,
+        retained_bytes: 0,
+        freed: Vec::new(),
+        lost: summary.lost,
+        verifies_again_at: 0,
+        terms: summary.terms,
+        ..old_state.clone()
+    }
+}
+
+/// Restores `machine` from the stored snapshot, if there is one. Fails if the snapshot cannot be
+/// read, or if this node does not support its version.
 pub(super) fn restore<M: Machine>(
     store: &dyn LogStore,
     group: GroupId,
     state: &ReplicaState,
     machine: &mut M,
     versions: &Versions,
-) -> Result<(u64, Stamp), Error> {
+) -> Result<RestoredSnapshot, Error> {
     let index = state.snapshot_index;
     if index == 0 {
-        return Ok((0, Stamp::default()));
+        return Ok(RestoredSnapshot::default());
     }
-    let mut parts = Vec::with_capacity(state.snapshot_chunks as usize);
-    for chunk in 0..state.snapshot_chunks {
-        let part = store.snapshot_chunk(group, state.generation, index, chunk)?;
-        let what = || format!("chunk {chunk} of the snapshot at {index}");
-        parts.push(part.ok_or_else(|| log::Error::CorruptRecord {
-            group,
-            what: what(),
-        })?);
+
+    let mut chunks = Vec::with_capacity(state.snapshot_chunks as usize);
+    for number in 0..state.snapshot_chunks {
+        let Some(chunk) = store.snapshot_chunk(group, state.generation, index, number)? else {
+            let what = format!("chunk {number} of the snapshot at {index}");
+            return Err(log::Error::CorruptRecord { group, what }.into());
+        };
+        chunks.push(chunk);
     }
-    load(group, index, &parts, machine, versions)
+    restore_from_chunks(group, index, &chunks, machine, versions)
 }
 
-/// Like [`restore`], from the chunks of the snapshot at `index`.
-pub(super) fn load<M: Machine>(
+/// Restores `machine` from the `chunks` of the snapshot at `index`. Fails if the machine rejects
+/// them, or if this node does not support their version.
+pub(super) fn restore_from_chunks<M: Machine>(
     group: GroupId,
     index: u64,
-    parts: &[Bytes],
+    chunks: &[Bytes],
     machine: &mut M,
     versions: &Versions,
-) -> Result<(u64, Stamp), Error> {
-    if let Err(source) = machine.restore(parts) {
+) -> Result<RestoredSnapshot, Error> {
+    if let Err(source) = machine.restore(chunks) {
         if let RestoreError::Version(version) = source {
             check_version(group, index, version, versions)?;
         }
         return Err(Error::Restore { group, source });
     }
+
     let stamp = machine.stamp();
     check_version(group, index, stamp.version, versions)?;
-    Ok((parts.iter().map(|part| part.len() as u64).sum(), stamp))
+    let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
+    Ok(RestoredSnapshot { bytes, stamp })
 }
 
-/// An estimate of the size of the entries after `index` that the stored snapshot covers, in bytes.
-fn retained_after(state: &ReplicaState, index: u64) -> u64 {
-    let entries = (state.snapshot_index - state.compacted_index).max(1);
-    state.retained_bytes / entries * state.snapshot_index.saturating_sub(index).min(entries)
+/// Estimates the size in bytes of the entries after `index` that the stored snapshot covers, as if
+/// all retained entries were of one size.
+fn retained_bytes_after(state: &ReplicaState, index: u64) -> u64 {
+    let retained_entries = (state.snapshot_index - state.compacted_index).max(1);
+    let bytes_per_entry = state.retained_bytes / retained_entries;
+    let entries_after = state.snapshot_index.saturating_sub(index);
+    bytes_per_entry * entries_after.min(retained_entries)
 }
 
 /// Merges ascending numbers into ranges of consecutive numbers.

@@ -9,79 +9,91 @@ use std::collections::BTreeMap;
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::{Effect, Error, GroupCore};
+use super::{Effect, Error, GroupCore, is_majority};
 use crate::NodeId;
 use crate::machine::Machine;
 
+/// The rounds in which a leader has asked its voters to confirm its leadership.
 #[derive(Default)]
 pub(super) struct Confirmations {
     /// The latest round. The count goes on across terms, so an answer never counts for a later
     /// term.
     pub(super) round: u64,
     /// The latest round that each peer has answered.
-    answered: BTreeMap<NodeId, u64>,
-    unsent: Vec<Message>,
+    answered_rounds: BTreeMap<NodeId, u64>,
+    /// The questions and answers that the next poll sends.
+    outbox: Vec<Message>,
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// On a leader: begins a round and returns its number. A round can get lost, but a later one
-    /// also stands for it. [`GroupCore::poll`] must follow.
+    /// On a leader: asks the voters to confirm that it still leads, and returns the number of this
+    /// round for [`GroupCore::is_confirmed`]. A round can get lost, but the answers to a later one
+    /// also confirm it. [`GroupCore::poll`] must follow.
     pub fn confirm_leadership(&mut self) -> u64 {
         self.confirmations.round += 1;
+        let round = self.confirmations.round;
         for voter in self.members.clone() {
-            if voter != self.node && !self.unreachable.contains(&voter) {
-                self.push_confirmation(MessageType::MsgReadIndex, voter, self.confirmations.round);
+            if self.is_reachable_peer(voter) {
+                self.queue_confirmation(MessageType::MsgReadIndex, voter, round);
             }
         }
-        self.confirmations.round
+        round
     }
 
-    /// Whether a majority of the voters has answered this round of the present term.
+    /// Whether a majority of the voters has answered this round of the present term, or a later
+    /// round.
+    ///
+    /// # Panics
+    /// If [`GroupCore::confirm_leadership`] has not returned `round` yet.
     pub fn is_confirmed(&self, round: u64) -> bool {
         assert!(
             round <= self.confirmations.round,
             "only a round that has begun can be confirmed"
         );
-        let has_answered = |voter: &&NodeId| {
-            **voter == self.node || self.confirmations.answered.get(voter) >= Some(&round)
-        };
-        2 * self.members.iter().filter(has_answered).count() > self.members.len()
+        let confirming_voters = self.members.iter().filter(|&&voter| {
+            let answered_round = self.confirmations.answered_rounds.get(&voter);
+            voter == self.node || answered_round.is_some_and(|answered| *answered >= round)
+        });
+        is_majority(confirming_voters.count(), self.members.len())
     }
 
+    /// Answers a leader's request for a confirmation, or records a voter's answer.
     pub(super) fn receive_confirmation(&mut self, message: &Message) {
         // A replica that has lost its log may have voted in a later term.
-        if message.term != self.raw.raft.term || self.may_have_lost_log() {
+        if message.term != self.raw_node.raft.term || self.may_have_lost_log() {
             return;
         }
+
+        let round = message.index;
         if message.get_msg_type() == MessageType::MsgReadIndex {
-            self.push_confirmation(MessageType::MsgReadIndexResp, message.from, message.index);
-        } else if message.index <= self.confirmations.round && self.members.contains(&message.from)
-        {
+            self.queue_confirmation(MessageType::MsgReadIndexResp, message.from, round);
+        } else if round <= self.confirmations.round && self.members.contains(&message.from) {
             self.confirmations
-                .answered
-                .insert(message.from, message.index);
+                .answered_rounds
+                .insert(message.from, round);
         }
     }
 
-    fn push_confirmation(&mut self, kind: MessageType, to: NodeId, round: u64) {
-        let from = self.node;
-        let term = self.raw.raft.term;
-        self.confirmations.unsent.push(Message {
+    /// Queues a request or an answer for `round`, which the next poll sends.
+    fn queue_confirmation(&mut self, kind: MessageType, to: NodeId, round: u64) {
+        self.confirmations.outbox.push(Message {
             msg_type: kind as i32,
-            from,
+            from: self.node,
             to,
-            term,
+            term: self.raw_node.raft.term,
             index: round,
             ..Message::default()
         });
     }
 
+    /// Sends the queued requests and answers. They do not wait for any write.
     pub(super) fn send_confirmations(
         &mut self,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
-        std::mem::take(&mut self.confirmations.unsent)
-            .into_iter()
-            .try_for_each(|message| self.send(message, out))
+        for message in std::mem::take(&mut self.confirmations.outbox) {
+            self.send(message, out)?;
+        }
+        Ok(())
     }
 }

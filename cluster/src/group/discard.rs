@@ -45,15 +45,17 @@ use bytes::Bytes;
 use raft::eraftpb::MessageType;
 use warren_proto::transport::LogSummary;
 
-use super::{GroupCore, codec, terms};
+use super::terms::LogEnd;
+use super::{GroupCore, codec, is_majority};
 use crate::NodeId;
 use crate::log::{ReplicaState, Write};
 use crate::machine::Machine;
 
-/// While a transfer goes on, only a log that is larger than the interval between snapshots is worth
-/// the replica's vote. Once the transfer is refused, one part in this many of that is. An idle
-/// queue frees its garbage at once from the same size on.
-const REFUSED_PART: u64 = 16;
+/// Discarding a log costs the replica its vote, so a small log is kept. While the transfer goes on,
+/// the log must be larger than `Options::snapshot_log_bytes`. Once the transfer is refused, that
+/// threshold is divided by this number. An idle queue frees its garbage at once from the same size
+/// on.
+const REFUSED_THRESHOLD_DIVISOR: u64 = 16;
 
 /// The stager's report that a snapshot does not fit beside the replica's log.
 #[derive(Clone, Debug)]
@@ -61,155 +63,173 @@ pub struct Shortage {
     /// The Raft message that announces the snapshot.
     pub message: Bytes,
     /// A generation that is not in use, for the replica's empty log. All reports of one transfer
-    /// have the same.
+    /// have the same generation.
     pub generation: u32,
     /// The transfer has ended, because it would have filled the disk.
     pub is_refused: bool,
 }
 
-/// A snapshot for which the replica would discard its log.
+/// A leader's snapshot that does not fit beside the replica's log, so that the replica would
+/// discard its log for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Offer {
+pub(super) struct OversizedSnapshot {
     leader: NodeId,
     leader_term: u64,
     recovery_epoch: u64,
-    /// The index and the term of the last entry that the snapshot covers.
-    index: u64,
-    term: u64,
-    /// See [`Shortage::generation`].
-    generation: u32,
+    /// The last entry that the snapshot covers.
+    end: LogEnd,
+    /// The unused generation under which the replica would store its empty log.
+    empty_generation: u32,
+}
+
+impl OversizedSnapshot {
+    /// Whether the peer that `log` describes has applied the snapshot's entries, follows the
+    /// snapshot's sender, and has an intact log.
+    fn is_applied_by(&self, log: &LogSummary) -> bool {
+        let follows_leader = LogEnd::of_summary(log).term == self.leader_term;
+        let is_intact = log.is_whole && !log.is_repairing;
+        follows_leader && is_intact && log.applied >= self.end.index
+    }
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Asks the peers whether they have what this replica would discard for the snapshot.
-    pub(super) fn note_shortage(&mut self, shortage: &Shortage) {
-        let Some(codec::Decoded {
-            message,
-            recovery_epoch,
-            ..
-        }) = codec::decode(shortage.message.clone())
-        else {
+    /// Handles the report that a snapshot lacks room. If discarding the log would help, asks the
+    /// peers whether they have the entries that this replica would give up.
+    pub(super) fn handle_shortage(&mut self, shortage: &Shortage) {
+        let Some(decoded) = codec::decode(shortage.message.clone()) else {
             return;
         };
-        let snapshot = message.get_snapshot().get_metadata();
-        let offer = Offer {
+        let message = &decoded.message;
+        if message.get_msg_type() != MessageType::MsgSnapshot {
+            return;
+        }
+
+        let metadata = message.get_snapshot().get_metadata();
+        let snapshot = OversizedSnapshot {
             leader: message.from,
             leader_term: message.term,
-            recovery_epoch,
-            index: snapshot.index,
-            term: snapshot.term,
-            generation: shortage.generation,
+            recovery_epoch: decoded.recovery_epoch,
+            end: LogEnd {
+                term: metadata.term,
+                index: metadata.index,
+            },
+            empty_generation: shortage.generation,
         };
-        let mut worthwhile_bytes = self.options.snapshot_log_bytes;
-        if shortage.is_refused {
-            worthwhile_bytes /= REFUSED_PART;
-        }
-        let is_worthwhile = self.machine.live_bytes() + self.uncompacted_bytes() > worthwhile_bytes;
-        let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
-        if !is_snapshot || !is_worthwhile || !self.is_replaced_by(&offer) {
+        if !self.is_log_worth_discarding(shortage) || !self.is_log_replaced_by(&snapshot) {
             return;
         }
-        if self.offer != Some(offer) {
-            self.offer = Some(offer);
+
+        // Only answers that were given after the transfer began count.
+        if self.oversized_snapshot != Some(snapshot) {
+            self.oversized_snapshot = Some(snapshot);
             self.forget_answers();
         }
         tracing::debug!(
             group = self.group,
             "the replica asks whether its peers have its entries"
         );
-        self.peers.survey();
+        self.peer_queries.request_survey();
+    }
+
+    /// Whether the log is so large that its space is worth the replica's vote.
+    fn is_log_worth_discarding(&self, shortage: &Shortage) -> bool {
+        let mut threshold_bytes = self.options.snapshot_log_bytes;
+        if shortage.is_refused {
+            threshold_bytes /= REFUSED_THRESHOLD_DIVISOR;
+        }
+        self.machine.live_bytes() + self.uncompacted_bytes() > threshold_bytes
     }
 
     /// Whether the owner must now call
-    /// [`GroupShell::discard_log`](super::shell::GroupShell::discard_log). Must follow a poll.
+    /// [`GroupShell::discard_log`](super::shell::GroupShell::discard_log), to make room for a
+    /// snapshot. Must follow a poll.
     pub fn must_discard_log(&self) -> bool {
-        self.offer
-            .is_some_and(|offer| self.is_replaced_by(&offer) && self.has_majority_applied(&offer))
+        self.oversized_snapshot.is_some_and(|snapshot| {
+            self.is_log_replaced_by(&snapshot) && self.has_majority_applied(&snapshot)
+        })
     }
 
-    /// Returns the writes that leave this replica empty and marked. They must be carried out
-    /// atomically, and the replica must not be used afterwards.
+    /// Returns the writes that leave this replica empty and in the log-loss state. They must be
+    /// carried out atomically, and the replica must not be used afterwards.
     pub(super) fn discard_log(&self) -> Vec<Write> {
         assert!(
             self.must_discard_log(),
             "a log is only discarded if a majority without it has its entries"
         );
-        let offer = self
-            .offer
+        let snapshot = self
+            .oversized_snapshot
             .expect("the replica must discard its log for an offer");
         tracing::warn!(
             group = self.group,
             "the replica discards its old log to make room for a snapshot, and has no vote until \
              it has caught up"
         );
-        let log = &self.raw.raft.raft_log;
-        let old = &self.raw.store().state;
-        let (promised_term, promised_index) =
-            (log.last_term(), log.last_index()).max((old.promised_term, old.promised_index));
+
+        let old_state = self.state();
+        let promised_end = self.log_end().max(LogEnd::promised_by(old_state));
         // The state names no members, so that the empty replica cannot take its group for a new
         // one.
         let state = ReplicaState {
-            term: old.term,
-            vote: old.vote,
-            promised_term,
-            promised_index,
+            term: old_state.term,
+            vote: old_state.vote,
+            promised_term: promised_end.term,
+            promised_index: promised_end.index,
             may_have_lost_log: true,
             // A transfer from the time when this replica led must notice that its entries are gone.
-            generation: offer.generation,
-            placement_epoch: old.placement_epoch,
-            recovery_epoch: old.recovery_epoch,
-            has_given_up: old.has_given_up,
+            generation: snapshot.empty_generation,
+            placement_epoch: old_state.placement_epoch,
+            recovery_epoch: old_state.recovery_epoch,
+            has_given_up: old_state.has_given_up,
             ..ReplicaState::default()
         };
+
         let group = self.group;
+        let generation = old_state.generation;
         vec![
             Write::State { group, state },
-            Write::DropGeneration {
-                group,
-                generation: old.generation,
-            },
+            Write::DropGeneration { group, generation },
         ]
     }
 
     /// Whether the snapshot is from this replica's leader, and installing it would replace a log
     /// that has entries.
-    fn is_replaced_by(&self, offer: &Offer) -> bool {
-        let raft = &self.raw.raft;
-        let is_current = self.leader() == Some(offer.leader)
-            && offer.leader != self.node
-            && offer.leader_term == raft.term
-            && offer.recovery_epoch == self.recovery_epoch();
+    fn is_log_replaced_by(&self, snapshot: &OversizedSnapshot) -> bool {
+        let raft = &self.raw_node.raft;
+        let is_from_current_leader = self.leader() == Some(snapshot.leader)
+            && snapshot.leader != self.node
+            && snapshot.leader_term == raft.term
+            && snapshot.recovery_epoch == self.recovery_epoch();
+
         let log = &raft.raft_log;
-        let lacks_last_entry =
-            offer.index > log.committed && !log.match_term(offer.index, offer.term);
-        is_current && lacks_last_entry && log.last_index() > 0 && !self.is_repairing()
+        let LogEnd { term, index } = snapshot.end;
+        let lacks_last_entry = index > log.committed && !log.match_term(index, term);
+
+        is_from_current_leader && lacks_last_entry && log.last_index() > 0 && !self.is_repairing()
     }
 
     /// Whether the leader, and a majority of its voters without this replica, have applied the
     /// snapshot's entries.
-    fn has_majority_applied(&self, offer: &Offer) -> bool {
-        let has_applied = |log: &LogSummary| {
-            let follows_leader = terms::at(&log.terms, log.last_index) == offer.leader_term;
-            follows_leader && log.applied >= offer.index && log.is_whole && !log.is_repairing
-        };
-        let Some(leaders_log) = self
-            .peers
-            .log_of(offer.leader)
-            .filter(|log| has_applied(log))
-        else {
+    fn has_majority_applied(&self, snapshot: &OversizedSnapshot) -> bool {
+        let Some(leader_log) = self.peer_queries.log_of(snapshot.leader) else {
             return false;
         };
-        // This replica's own list of voters is older than the snapshot. The order of a list depends
-        // on where its replica has got it from.
-        let voters = BTreeSet::from_iter(&leaders_log.voters);
-        let others = voters
-            .iter()
-            .copied()
-            .filter(|voter| **voter != self.node && !self.is_down(**voter));
-        let logs = others.filter_map(|voter| self.peers.log_of(*voter));
-        let confirmations = logs
-            .filter(|log| has_applied(log) && BTreeSet::from_iter(&log.voters) == voters)
-            .count();
-        2 * confirmations > voters.len()
+        if !snapshot.is_applied_by(leader_log) {
+            return false;
+        }
+
+        // The leader's list of voters counts, because this replica's is older than the snapshot.
+        // Lists are compared as sets: their order depends on where a replica has got them from.
+        let voters: BTreeSet<&NodeId> = leader_log.voters.iter().collect();
+        let mut confirmations = 0;
+        for &&voter in &voters {
+            if self.is_reachable_peer(voter)
+                && let Some(log) = self.peer_queries.log_of(voter)
+                && snapshot.is_applied_by(log)
+                && log.voters.iter().collect::<BTreeSet<_>>() == voters
+            {
+                confirmations += 1;
+            }
+        }
+        is_majority(confirmations, voters.len())
     }
 }

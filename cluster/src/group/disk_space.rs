@@ -11,25 +11,29 @@
 //! The store looks at the same measurements, and frees its garbage sooner when the alarm is near.
 //!
 //! This module measures nothing itself: the node reports its free space with
-//! [`DiskSpace::measured`].
+//! [`DiskSpace::record_measurement`].
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
 
 use crate::GroupId;
 use crate::metrics::METRICS;
 
-/// Spare entries may take one part in this many of the space that is left above the alarm's limit.
+/// Spare entries may take the space that is left above the alarm's limit, divided by this number.
 /// So when they have to go, twice their size is still free, which covers the writes that arrive
 /// until the store has freed them.
-const SPARE_PART: u64 = 2;
-/// A snapshot fits beside the old log if it needs one part in this many of the space above the
-/// alarm's limit. A node receives two snapshots at a time.
-const SNAPSHOT_PART: u64 = 2;
-/// One measurement asks at most this many groups to give way. Each may have to be woken, and the
-/// sweep too keeps no more woken replicas at work.
-const ASKED_MAX: usize = 256;
+const SPARE_SHARE_DIVISOR: u64 = 2;
+
+/// A snapshot fits beside the old log if it needs at most the space above the alarm's limit,
+/// divided by this number. A node receives two snapshots at a time.
+const SNAPSHOT_SHARE_DIVISOR: u64 = 2;
+
+/// One measurement asks at most this many groups to remove their spare entries. Each may have to be
+/// woken, and the sweep too keeps no more woken replicas at work.
+const ASKED_GROUPS_MAX: usize = 256;
 
 /// A measurement of the disk, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,18 +44,27 @@ pub struct FreeSpace {
     pub usable: u64,
 }
 
-/// One group's spare entries.
+impl FreeSpace {
+    /// What can be written without raising the alarm and without filling the disk.
+    fn safe_bytes(self) -> u64 {
+        self.above_alarm.min(self.usable)
+    }
+}
+
+/// The space that one group takes for spare entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Claim {
-    /// Their estimated size.
+pub(super) struct SpareClaim {
+    /// The estimated size of the spare entries.
     pub(super) bytes: u64,
-    /// A reachable member is catching up with them, so they go after those of other groups.
+    /// A reachable member is catching up with the entries, so they are removed after those of other
+    /// groups.
     pub(super) is_in_use: bool,
 }
 
 /// The answer to a snapshot transfer that wants to write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Admission {
+    /// The transfer may write now.
     Granted,
     /// The write would raise the alarm, and the store may be about to free space.
     Wait,
@@ -63,6 +76,7 @@ pub(super) enum Admission {
 #[derive(Debug)]
 pub struct DiskSpace {
     state: Mutex<State>,
+    /// Wakes the paused transfers after each measurement.
     has_changed: Condvar,
     /// How often transfers pause in one shortage before they go on and raise the alarm.
     pauses_max: u32,
@@ -73,7 +87,7 @@ struct State {
     /// The last measurement, less what transfers have written since.
     free: FreeSpace,
     /// The groups that have spare entries.
-    claims: BTreeMap<GroupId, Claim>,
+    claims: BTreeMap<GroupId, SpareClaim>,
     /// The sum of the sizes in `claims`.
     spare_bytes: u64,
     /// How often transfers have paused since a write last fitted above the alarm's limit.
@@ -92,8 +106,9 @@ impl DiskSpace {
     /// at the same interval.
     pub const INTERVAL: Duration = Duration::from_millis(100);
 
-    /// `patience` is how long the store can take to free what was removed. Transfers wait that long
-    /// for space.
+    /// Creates the account of a disk that counts as unlimited until it is measured. A transfer that
+    /// lacks space waits for up to `patience`, which is how long the store can take to free what
+    /// was removed.
     pub fn with_patience(patience: Duration) -> Self {
         let state = State {
             free: FreeSpace {
@@ -118,69 +133,73 @@ impl DiskSpace {
     ///
     /// The claims of these groups are dropped, and each group renews what it still keeps. So a
     /// group that cannot answer is not asked again in place of the others.
-    pub fn measured(&self, free: FreeSpace) -> Vec<GroupId> {
-        let mut state = self.state();
+    pub fn record_measurement(&self, free: FreeSpace) -> Vec<GroupId> {
+        let mut state = self.state.lock();
         state.free = free;
         self.has_changed.notify_all();
         METRICS.spare_bytes.set(state.spare_bytes.cast_signed());
 
-        let share = free.above_alarm / SPARE_PART;
-        if state.spare_bytes <= share {
+        let share_bytes = free.above_alarm / SPARE_SHARE_DIVISOR;
+        if state.spare_bytes <= share_bytes {
             return Vec::new();
         }
-        let mut claims: Vec<(GroupId, Claim)> = state
+
+        // The largest claims go first, and those that are in use go last.
+        let mut claims: Vec<(GroupId, SpareClaim)> = state
             .claims
             .iter()
             .map(|(group, claim)| (*group, *claim))
             .collect();
-        claims.sort_by_key(|(_, claim)| (claim.is_in_use, std::cmp::Reverse(claim.bytes)));
-        let mut asked = Vec::new();
+        claims.sort_by_key(|(_, claim)| (claim.is_in_use, Reverse(claim.bytes)));
+
+        let mut asked_groups = Vec::new();
         for (group, _) in claims {
-            if state.spare_bytes <= share || asked.len() == ASKED_MAX {
+            if state.spare_bytes <= share_bytes || asked_groups.len() == ASKED_GROUPS_MAX {
                 break;
             }
-            state.set_claim(group, Claim::default());
-            asked.push(group);
+            state.set_claim(group, SpareClaim::default());
+            asked_groups.push(group);
         }
-        asked
+        asked_groups
     }
 
-    /// Whether this many bytes of something optional fit into the share of the spare entries,
-    /// beside those.
+    /// Whether the disk has room for `bytes` of optional data. Such data must fit into the share
+    /// for spare entries, together with the spare entries that exist.
     pub fn can_spare(&self, bytes: u64) -> bool {
-        let state = self.state();
-        state.spare_bytes.saturating_add(bytes) <= state.free.above_alarm / SPARE_PART
+        let state = self.state.lock();
+        state.spare_bytes.saturating_add(bytes) <= state.free.above_alarm / SPARE_SHARE_DIVISOR
     }
 
-    /// What can be written before the disk alarm is raised, as of the last measurement.
+    /// How many bytes can be written before the disk alarm is raised, as of the last measurement.
     pub fn above_alarm_bytes(&self) -> u64 {
-        self.state().free.above_alarm
+        self.state.lock().free.above_alarm
     }
 
     /// Forgets the spare entries of a replica that is deleted.
     pub fn forget(&self, group: GroupId) {
-        self.claim(group, Claim::default());
+        self.claim(group, SpareClaim::default());
     }
 
     /// Replaces what is known about a group's spare entries.
-    pub(super) fn claim(&self, group: GroupId, claim: Claim) {
-        self.state().set_claim(group, claim);
+    pub(super) fn claim(&self, group: GroupId, claim: SpareClaim) {
+        self.state.lock().set_claim(group, claim);
     }
 
     /// Whether this many bytes of a snapshot can be written while the old log stays.
     pub(super) fn fits_beside_log(&self, bytes: u64) -> bool {
-        bytes <= self.above_alarm_bytes() / SNAPSHOT_PART
+        bytes <= self.above_alarm_bytes() / SNAPSHOT_SHARE_DIVISOR
     }
 
-    /// The most that a transfer could write now.
+    /// The most bytes that a transfer could write now, even if that raises the alarm.
     pub(super) fn usable_bytes(&self) -> u64 {
-        self.state().free.usable
+        self.state.lock().free.usable
     }
 
-    /// Decides whether a transfer may write `bytes`, and counts them as used if it may.
+    /// Decides whether a transfer may write `bytes`, and counts them as used if it may. Only a
+    /// transfer that `can_wait` is told to wait for space.
     pub(super) fn admit(&self, bytes: u64, can_wait: bool) -> Admission {
-        let mut state = self.state();
-        if bytes <= state.free.above_alarm.min(state.free.usable) {
+        let mut state = self.state.lock();
+        if bytes <= state.free.safe_bytes() {
             state.pauses = 0;
         } else if can_wait && state.pauses < self.pauses_max {
             state.pauses += 1;
@@ -188,29 +207,26 @@ impl DiskSpace {
         } else if bytes > state.free.usable {
             return Admission::Refused;
         }
+
         state.free.above_alarm = state.free.above_alarm.saturating_sub(bytes);
         state.free.usable -= bytes;
         Admission::Granted
     }
 
     /// Blocks until `bytes` fit above the alarm's limit, for at most [`DiskSpace::INTERVAL`].
-    pub(super) fn pause(&self, bytes: u64) {
-        let is_short = |state: &mut State| state.free.above_alarm.min(state.free.usable) < bytes;
-        drop(
-            self.has_changed
-                .wait_timeout_while(self.state(), Self::INTERVAL, is_short),
-        );
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn wait_for_space(&self, bytes: u64) {
+        let mut state = self.state.lock();
+        let is_short = |state: &mut State| state.free.safe_bytes() < bytes;
+        self.has_changed
+            .wait_while_for(&mut state, is_short, Self::INTERVAL);
     }
 }
 
 impl State {
-    fn set_claim(&mut self, group: GroupId, claim: Claim) {
-        if let Some(before) = self.claims.remove(&group) {
-            self.spare_bytes -= before.bytes;
+    /// Replaces a group's claim, and keeps the sum of all claims up to date.
+    fn set_claim(&mut self, group: GroupId, claim: SpareClaim) {
+        if let Some(old_claim) = self.claims.remove(&group) {
+            self.spare_bytes -= old_claim.bytes;
         }
         if claim.bytes > 0 {
             self.claims.insert(group, claim);
@@ -235,32 +251,32 @@ mod tests {
         let space = DiskSpace::default();
         space.claim(
             1,
-            Claim {
+            SpareClaim {
                 bytes: 10,
                 is_in_use: false,
             },
         );
         space.claim(
             2,
-            Claim {
+            SpareClaim {
                 bytes: 30,
                 is_in_use: false,
             },
         );
         space.claim(
             3,
-            Claim {
+            SpareClaim {
                 bytes: 60,
                 is_in_use: true,
             },
         );
-        assert_eq!(space.measured(free(200)), [0; 0]);
+        assert_eq!(space.record_measurement(free(200)), [0; 0]);
         assert!(!space.can_spare(1));
-        assert_eq!(space.measured(free(198)), [2]);
+        assert_eq!(space.record_measurement(free(198)), [2]);
         assert!(space.can_spare(29));
-        assert_eq!(space.measured(free(0)), [1, 3]);
+        assert_eq!(space.record_measurement(free(0)), [1, 3]);
         assert_eq!(
-            space.measured(free(0)),
+            space.record_measurement(free(0)),
             [0; 0],
             "no group has renewed its claim"
         );
@@ -269,23 +285,23 @@ mod tests {
     #[test]
     fn many_groups_are_asked_in_several_steps() {
         let space = DiskSpace::default();
-        for group in 0..=ASKED_MAX as u64 {
+        for group in 0..=ASKED_GROUPS_MAX as u64 {
             space.claim(
                 group,
-                Claim {
+                SpareClaim {
                     bytes: 1,
                     is_in_use: false,
                 },
             );
         }
-        assert_eq!(space.measured(free(0)).len(), ASKED_MAX);
-        assert_eq!(space.measured(free(0)).len(), 1);
+        assert_eq!(space.record_measurement(free(0)).len(), ASKED_GROUPS_MAX);
+        assert_eq!(space.record_measurement(free(0)).len(), 1);
     }
 
     #[test]
     fn a_transfer_waits_before_it_raises_the_alarm_and_never_fills_the_disk() {
         let space = DiskSpace::with_patience(2 * DiskSpace::INTERVAL);
-        space.measured(free(40));
+        space.record_measurement(free(40));
         let answers = [40, 30, 30, 30, 30].map(|bytes| space.admit(bytes, true));
         assert_eq!(
             answers,
@@ -298,7 +314,7 @@ mod tests {
             ]
         );
 
-        space.measured(free(40));
+        space.record_measurement(free(40));
         let answers = [40, 30].map(|bytes| space.admit(bytes, true));
         assert_eq!(
             answers,

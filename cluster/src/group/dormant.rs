@@ -16,9 +16,9 @@ use raft::eraftpb::ConfState;
 use warren_proto::group::Digest;
 
 use super::clock::Clock;
-use super::repair::Content;
+use super::repair::{Content, first_nonce};
 use super::storage::LogView;
-use super::{Effect, Error, GroupCore, Options, Role, Status};
+use super::{Effect, Error, GroupCore, Options, ReportedRole, Role, Status};
 use crate::log::{LogStore, ReplicaState, Write};
 use crate::machine::Machine;
 use crate::{GroupId, NodeId};
@@ -26,26 +26,34 @@ use crate::{GroupId, NodeId};
 /// How many ticks a woken replica without a leader waits for the one whose turn it is to campaign.
 const WOKEN_DELAY_TICKS: u64 = 2;
 
-/// A replica whose whole log is stored, committed and applied.
+/// The compact record of an idle replica, whose whole log is stored, committed and applied.
 #[derive(Clone, Debug)]
 pub struct DormantGroup {
     /// The voters, ascending. There are no learners.
     members: Box<[NodeId]>,
-    /// One bit for each of `members`: whether it is known to have the same log. This replica's is
-    /// set.
-    level: u64,
+    /// One bit for each of `members`: whether it is known to have the same log. This replica's bit
+    /// is set.
+    same_log_bits: u64,
+    /// The leader, or `raft::INVALID_ID` if none is known.
     leader: NodeId,
     recovery_epoch: u64,
     term: u64,
     last_index: u64,
-    /// An encoded [`Rest`].
-    rest: Box<[u8]>,
+    /// An encoded [`WakeState`].
+    wake_state: Box<[u8]>,
 }
 
-/// What is only needed to wake or to describe the replica. It is encoded because most numbers are
-/// small.
+/// Says which replica is meant, and where its log is.
+pub(super) struct ReplicaLocation {
+    pub(super) node: NodeId,
+    pub(super) group: GroupId,
+    pub(super) store: Arc<dyn LogStore>,
+}
+
+/// The fields of a [`GroupCore`] that are only needed to wake or to describe a dormant replica.
+/// They are kept encoded, because most of the numbers are small.
 #[derive(prost::Message)]
-struct Rest {
+struct WakeState {
     #[prost(message, required, tag = 1)]
     state: ReplicaState,
     /// The state was never written.
@@ -62,12 +70,15 @@ struct Rest {
     #[prost(uint64, tag = 7)]
     snapshot_bytes: u64,
     #[prost(uint64, tag = 8)]
-    held_by_all: u64,
-    /// Late answers must not count for a later round or question.
+    log_needed_after: u64,
+    /// The last round of leadership confirmations. Late answers must not count for a later round.
     #[prost(uint64, tag = 9)]
     round: u64,
+    /// The nonce of the last question to the peers, counted from the incarnation's first nonce.
+    /// Late answers must not count for a later question.
     #[prost(uint64, tag = 10)]
     nonce: u64,
+    /// The number of entries that the replica has read from the disk.
     #[prost(uint64, tag = 11)]
     reads: u64,
     #[prost(message, optional, tag = 12)]
@@ -77,8 +88,13 @@ struct Rest {
     matched: Vec<u64>,
 }
 
-/// Orders the digests of one group. A replica with a lesser one has missed something.
-fn rank(digest: &Digest) -> (u64, u64, u64) {
+/// Whether the replica with `digest` has missed something that the one with `other` has.
+fn is_behind(digest: &Digest, other: &Digest) -> bool {
+    progress_key(digest) < progress_key(other)
+}
+
+/// The key that orders the digests of one group by how far their replicas have come.
+fn progress_key(digest: &Digest) -> impl Ord {
     (digest.recovery_epoch, digest.term, digest.applied)
 }
 
@@ -93,92 +109,99 @@ impl DormantGroup {
         (self.leader != raft::INVALID_ID).then_some(self.leader)
     }
 
-    /// See [`GroupCore::recovery_epoch`].
+    /// The epoch of the latest forced recovery; 0 if there was none.
     pub fn recovery_epoch(&self) -> u64 {
         self.recovery_epoch
     }
 
-    fn bit(&self, node: NodeId) -> u64 {
-        self.members
-            .iter()
-            .position(|member| *member == node)
-            .map_or(0, |at| 1 << at)
+    /// The mask for the bit of `node` in `same_log_bits`; 0 if the node is not a member.
+    fn member_bit(&self, node: NodeId) -> u64 {
+        let position = self.members.iter().position(|member| *member == node);
+        position.map_or(0, |position| 1 << position)
     }
 
-    /// Whether this member is known to have the same log.
-    pub fn is_level(&self, member: NodeId) -> bool {
-        self.level & self.bit(member) != 0
+    /// Whether `member` is known to have the same log as this replica.
+    pub fn has_same_log(&self, member: NodeId) -> bool {
+        self.same_log_bits & self.member_bit(member) != 0
     }
 
-    /// Forgets what is known of a peer, because it may have restarted or messages may have been
-    /// lost.
-    pub fn doubt(&mut self, peer: NodeId) {
-        self.level &= !self.bit(peer);
-        self.depose(peer);
+    /// Forgets that `peer` has the same log, and that it leads. The owner calls this when the peer
+    /// may have restarted, or messages may have been lost.
+    pub fn forget_peer(&mut self, peer: NodeId) {
+        self.same_log_bits &= !self.member_bit(peer);
+        self.forget_leadership_of(peer);
     }
 
     /// Forgets that `node` leads. If that is this replica's node, it steps down as in a restart.
-    pub fn depose(&mut self, node: NodeId) {
+    pub fn forget_leadership_of(&mut self, node: NodeId) {
         if self.leader == node {
             self.leader = raft::INVALID_ID;
         }
     }
 
-    /// The digest of this replica, which is on `node`.
+    /// The digest that this replica of `group`, which is on `node`, sends to its peers.
     pub fn digest(&self, node: NodeId, group: GroupId) -> Digest {
-        let Self {
-            recovery_epoch,
-            term,
-            last_index: applied,
-            ..
-        } = *self;
         Digest {
             group,
-            recovery_epoch,
-            term,
-            applied,
+            recovery_epoch: self.recovery_epoch,
+            term: self.term,
+            applied: self.last_index,
             leads: self.leader == node,
             has_messages: false,
         }
     }
 
-    /// Takes note of a peer's digest. Returns whether this replica is behind, and has to be woken.
+    /// Compares a peer's digest with this replica, and records whether the peer has the same log
+    /// and whether it leads. Returns true if this replica is behind, and has to be woken.
     pub fn compare(&mut self, peer: NodeId, digest: &Digest) -> bool {
-        let order = (self.recovery_epoch, self.term, self.last_index).cmp(&rank(digest));
-        if order.is_eq() && self.bit(peer) != 0 {
-            self.level |= self.bit(peer);
-            match digest.leads {
-                true => self.leader = peer,
-                false => self.depose(peer),
+        let local_digest = Digest {
+            recovery_epoch: self.recovery_epoch,
+            term: self.term,
+            applied: self.last_index,
+            ..Digest::default()
+        };
+        let is_same_log = progress_key(&local_digest) == progress_key(digest);
+
+        if is_same_log && self.members.contains(&peer) {
+            self.same_log_bits |= self.member_bit(peer);
+            if digest.leads {
+                self.leader = peer;
+            } else {
+                self.forget_leadership_of(peer);
             }
         } else {
-            self.level &= !self.bit(peer);
+            self.same_log_bits &= !self.member_bit(peer);
         }
-        order.is_lt()
+        is_behind(&local_digest, digest)
     }
 
-    fn rest(&self) -> Rest {
-        Rest::decode(&*self.rest).expect("this process has encoded it")
+    fn decode_wake_state(&self) -> WakeState {
+        WakeState::decode(&*self.wake_state).expect("this process has encoded it")
     }
 
-    /// The timestamp and the payload of an entry, if that is intact.
+    /// Reads the timestamp and the payload of the entry at `index`. Returns `None` unless the entry
+    /// is stored and intact.
     pub(super) fn read(
         &self,
         store: &dyn LogStore,
         group: GroupId,
         index: u64,
     ) -> Option<(u64, Bytes)> {
-        let entry = store
-            .entry(group, self.rest().state.generation, index)
-            .ok()??;
-        let content = Content::of(&entry.data).filter(|content| content.holes.is_empty())?;
+        let generation = self.decode_wake_state().state.generation;
+        let Ok(Some(entry)) = store.entry(group, generation, index) else {
+            return None;
+        };
+        let content = Content::decode(&entry.data)?;
+        if !content.holes.is_empty() {
+            return None;
+        }
         Some((content.time_ms, entry.data.slice_ref(content.payload)))
     }
 
     /// The status of this replica, which is on `node`, and how many entries it has read from the
     /// disk.
     pub fn status(&self, node: NodeId) -> (Status, u64) {
-        let Rest { state, reads, .. } = self.rest();
+        let WakeState { state, reads, .. } = self.decode_wake_state();
         let status = Status {
             role: if self.leader == node {
                 Role::Leader
@@ -200,118 +223,154 @@ impl DormantGroup {
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Whether the replica could fall dormant: nothing is in flight or damaged, and its whole log
-    /// is applied.
+    /// Whether the replica could fall dormant: it is a voter with an intact log that is all
+    /// applied, and nothing is in flight.
     pub fn is_settled(&self) -> bool {
-        let raft = &self.raw.raft;
-        let log = &self.raw.raft.raft_log;
-        [log.committed, log.persisted, log.applied, self.applied]
-            .iter()
-            .all(|index| *index == log.last_index())
-            && (self.role == Role::Leader || raft.state == StateRole::Follower)
-            && self.members.contains(&self.node)
-            && self.learners.is_empty()
-            && self.writes_in_flight.is_empty()
-            && self.messages_after_write.is_empty()
-            && self.damage.is_none()
-            && !(self.may_have_lost_log() || self.lacks_promised_entries() || self.is_repairing())
-            && !(self.has_freed_entries() || self.raw.store().is_reading() || self.raw.has_ready())
+        let raft = &self.raw_node.raft;
+        let has_stable_role = self.role == Role::Leader || raft.state == StateRole::Follower;
+        let has_stable_members = self.members.contains(&self.node) && self.learners.is_empty();
+
+        self.is_log_applied()
+            && has_stable_role
+            && has_stable_members
+            && !self.is_recovering()
+            && !self.lacks_promised_entries()
+            && !self.has_pending_work()
     }
 
-    /// The write that lets a restarted node find this replica settled, if one is needed.
-    pub(super) fn store_commit(&mut self) -> Option<Write> {
-        let state = &self.raw.store().state;
-        std::mem::take(&mut self.has_unstored_commit).then(|| Write::State {
-            group: self.group,
-            state: state.clone(),
-        })
+    /// Whether the whole log is committed, persisted and applied, and raft-rs knows that.
+    fn is_log_applied(&self) -> bool {
+        let log = &self.raw_node.raft.raft_log;
+        let indexes = [log.committed, log.persisted, log.applied, self.applied];
+        indexes.iter().all(|index| *index == log.last_index())
     }
 
-    /// Takes a [settled](GroupCore::is_settled) replica apart.
+    /// Whether a write, a read or a message is still due or in flight.
+    fn has_pending_work(&self) -> bool {
+        !self.writes_in_flight.is_empty()
+            || !self.messages_after_write.is_empty()
+            || self.has_freed_entries()
+            || self.raw_node.store().is_reading()
+            || self.raw_node.has_ready()
+    }
+
+    /// Returns the write that stores the commit index, unless the stored one is up to date. With
+    /// it, a restarted node finds this replica settled. The caller must submit the write.
+    pub(super) fn take_commit_write(&mut self) -> Option<Write> {
+        if !self.has_unstored_commit {
+            return None;
+        }
+        self.has_unstored_commit = false;
+        Some(self.state_write())
+    }
+
+    /// Reduces this replica to a dormant record, and hands back its machine.
+    ///
+    /// # Panics
+    /// If the replica is not [settled](GroupCore::is_settled).
     pub fn into_dormant(self) -> (DormantGroup, M) {
-        self.take_apart(false)
+        let wake_state = self.wake_state();
+        self.into_dormant_with(&wake_state)
     }
 
-    fn take_apart(self, is_new: bool) -> (DormantGroup, M) {
+    /// Reduces this settled replica to a dormant record that is woken with `wake_state`.
+    fn into_dormant_with(self, wake_state: &WakeState) -> (DormantGroup, M) {
         assert!(self.is_settled(), "only a settled replica falls dormant");
-        let raft = &self.raw.raft;
-        let leads = self.role == Role::Leader;
-        let matched = |member: &NodeId| {
-            raft.prs()
-                .get(*member)
-                .map_or(0, |progress| progress.matched)
-        };
-        let is_level = |member: &NodeId| match self.leader() {
-            _ if *member == self.node => true,
-            // A leader does not wait until a sick follower knows the commit index.
-            _ if leads && self.is_sick(*member) => false,
-            _ if leads => self.has_caught_up(*member) && matched(member) == self.applied,
-            Some(leader) => {
-                !self.is_down(*member) && (*member == leader || self.level_index >= self.applied)
+
+        let mut same_log_bits = 0;
+        for (position, member) in self.members.iter().enumerate() {
+            if self.knows_same_log(*member) {
+                same_log_bits |= 1 << position;
             }
-            None => false,
+        }
+
+        let dormant = DormantGroup {
+            members: self.members[..].into(),
+            same_log_bits,
+            leader: self.raw_node.raft.leader_id,
+            recovery_epoch: self.recovery_epoch(),
+            term: self.raw_node.raft.term,
+            last_index: self.applied,
+            wake_state: wake_state.encode_to_vec().into(),
         };
-        let has_lag = self.machine.stamp().lag_ms != Some(0);
-        let rest = Rest {
-            state: self.raw.store().state.clone(),
-            is_new,
+        (dormant, self.machine)
+    }
+
+    /// Whether this settled replica knows that `member` has the same log and commit index.
+    fn knows_same_log(&self, member: NodeId) -> bool {
+        if member == self.node {
+            return true;
+        }
+        if self.role == Role::Leader {
+            // A leader does not wait until a sick follower knows the commit index.
+            return !self.is_sick(member)
+                && self.has_caught_up(member)
+                && self.matched_index(member) == self.applied;
+        }
+
+        // A follower knows about the other followers from its leader's heartbeats.
+        let Some(leader) = self.leader() else {
+            return false;
+        };
+        !self.is_down(member) && (member == leader || self.replicated_index >= self.applied)
+    }
+
+    /// Collects what this replica needs in order to go on after it has been dormant.
+    fn wake_state(&self) -> WakeState {
+        // A clock that only shows the agreed time can be started again when it is needed.
+        let has_logged_lag = self.machine.stamp().lag_ms != Some(0);
+        let offset = self.options.clock_offset.get();
+        let clock = self
+            .clock
+            .filter(|clock| has_logged_lag || !clock.is_agreed_time(offset));
+
+        let matched = if self.role == Role::Leader {
+            let members = self.members.iter();
+            members.map(|member| self.matched_index(*member)).collect()
+        } else {
+            Vec::new()
+        };
+
+        WakeState {
+            state: self.state().clone(),
+            is_new: false,
             last_change_index: self.last_change_index,
             last_time_ms: self.last_time_ms,
             version: self.version.into(),
             log_bytes_since_snapshot: self.log_bytes_since_snapshot,
             snapshot_bytes: self.snapshot_bytes,
-            held_by_all: self.held_by_all,
+            log_needed_after: self.log_needed_after,
             round: self.confirmations.round,
-            nonce: self.peers.nonce - (self.options.incarnation << 20),
+            nonce: self.peer_queries.nonce - first_nonce(self.options.incarnation),
             reads: self.cache().reads,
-            clock: self
-                .clock
-                .filter(|clock| !clock.is_agreed_time(self.options.clock_offset.get()) || has_lag),
-            matched: self.members.iter().filter(|_| leads).map(matched).collect(),
-        };
-        let dormant = DormantGroup {
-            members: self.members[..].into(),
-            level: self
-                .members
-                .iter()
-                .zip(0..)
-                .map(|(member, at)| u64::from(is_level(member)) << at)
-                .sum(),
-            leader: raft.leader_id,
-            recovery_epoch: self.recovery_epoch(),
-            term: raft.term,
-            last_index: self.applied,
-            rest: rest.encode_to_vec().into(),
-        };
-        (dormant, self.machine)
+            clock,
+            matched,
+        }
     }
 
-    /// Wakes a dormant replica. `machine` is the one that it fell dormant with. Reads nothing from
-    /// the store.
+    /// Wakes a dormant replica, without reading from the store. `machine` is the one that it fell
+    /// dormant with, and `is_up` tells which nodes are reachable now.
     pub(super) fn resume(
-        (node, group, store): (NodeId, GroupId, Arc<dyn LogStore>),
-        is_up: impl Fn(&NodeId) -> bool,
+        location: ReplicaLocation,
+        is_up: impl Fn(NodeId) -> bool,
         dormant: &DormantGroup,
         machine: M,
         options: Options,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<Self, Error> {
-        let rest = dormant.rest();
-        let last_index = dormant.last_index;
-        if rest.is_new {
-            let writes = vec![Write::State {
-                group,
-                state: rest.state.clone(),
-            }];
-            out.push(Effect::Write {
-                writes,
-                sync: true,
-                number: None,
-            });
+        let ReplicaLocation { node, group, store } = location;
+        let saved = dormant.decode_wake_state();
+        if saved.is_new {
+            let state = saved.state.clone();
+            out.push(Effect::synced_write(vec![Write::State { group, state }]));
         }
-        let mut view = LogView::new(store, group, rest.state, last_index, &options);
-        view.reads_total = rest.reads;
+
+        let last_index = dormant.last_index;
+        let mut view = LogView::new(store, group, saved.state, last_index, &options);
+        view.reads_total = saved.reads;
         let mut core = Self::new(node, group, view, last_index, machine, options)?;
+
+        // The state has the members as of the snapshot, and later entries may have changed them.
         if core.members != *dormant.members || !core.learners.is_empty() {
             core.members = dormant.members.to_vec();
             core.learners = Vec::new();
@@ -320,129 +379,162 @@ impl<M: Machine> GroupCore<M> {
                 ..ConfState::default()
             });
         }
-        core.last_change_index = rest.last_change_index;
-        core.held_by_all = rest.held_by_all;
-        core.last_time_ms = rest.last_time_ms;
-        core.version = rest.version as u16;
-        core.log_bytes_since_snapshot = rest.log_bytes_since_snapshot;
-        core.snapshot_bytes = rest.snapshot_bytes;
-        (core.confirmations.round, core.peers.nonce) = (rest.round, core.peers.nonce + rest.nonce);
-        core.unreachable = core
-            .members
-            .iter()
-            .copied()
-            .filter(|member| !is_up(member))
-            .collect();
+
+        core.last_change_index = saved.last_change_index;
+        core.log_needed_after = saved.log_needed_after;
+        core.last_time_ms = saved.last_time_ms;
+        core.version = saved.version as u16;
+        core.log_bytes_since_snapshot = saved.log_bytes_since_snapshot;
+        core.snapshot_bytes = saved.snapshot_bytes;
+        core.confirmations.round = saved.round;
+        core.peer_queries.nonce += saved.nonce;
+
+        let members = dormant.members.iter().copied();
+        core.unreachable = members.filter(|member| !is_up(*member)).collect();
         core.restart_election_timer();
         core.election_in_ticks += WOKEN_DELAY_TICKS;
-        core.raw.raft.leader_id = dormant.leader().filter(is_up).unwrap_or(raft::INVALID_ID);
-        if dormant
+
+        let reachable_leader = dormant.leader().filter(|leader| is_up(*leader));
+        core.raw_node.raft.leader_id = reachable_leader.unwrap_or(raft::INVALID_ID);
+        if core
             .members
             .iter()
-            .all(|member| dormant.is_level(*member))
+            .all(|member| dormant.has_same_log(*member))
         {
-            core.level_index = last_index;
+            core.replicated_index = last_index;
         }
         if dormant.leader == node {
-            core.clock = rest.clock;
-            core.resume_leading(dormant, &rest.matched);
+            core.clock = saved.clock;
+            core.resume_leading(dormant, &saved.matched);
         }
         Ok(core)
     }
 
-    /// Goes on as the leader of the same term. raft-rs would append an entry, which only a new term
-    /// needs.
+    /// Makes a woken replica the leader of the same term again. `matched` has the index that each
+    /// member had acknowledged.
     fn resume_leading(&mut self, dormant: &DormantGroup, matched: &[u64]) {
-        let raft = &mut self.raw.raft;
+        let raft = &mut self.raw_node.raft;
         assert_eq!(raft.vote, self.node, "a leader has voted for itself");
+        // `become_leader` would append an entry, which only a new term needs.
         raft.state = StateRole::Leader;
+
         for (member, matched) in dormant.members.iter().zip(matched) {
             let progress = raft
                 .mut_prs()
                 .get_mut(*member)
                 .expect("each member has a progress");
             progress.matched = *matched;
-            if dormant.is_level(*member) {
+            if dormant.has_same_log(*member) {
                 progress.matched = dormant.last_index;
                 progress.committed_index = dormant.last_index;
                 progress.become_replicate();
             }
         }
+
         self.role = Role::Leader;
-        self.reported_role = Some((Role::Leader, dormant.term, self.node));
+        self.reported_role = Some(ReportedRole {
+            role: Role::Leader,
+            term: dormant.term,
+            leader: Some(self.node),
+        });
         self.active_ticks = 0;
-        for member in dormant
-            .members
-            .iter()
-            .filter(|member| !dormant.is_level(**member))
-        {
-            self.probe_peer(*member);
+
+        for &member in &dormant.members {
+            if !dormant.has_same_log(member) {
+                self.probe_peer(member);
+            }
         }
     }
 
-    /// Answers the digest of a dormant peer, unless this replica's log says nothing. If the peer is
-    /// ahead, this replica looks for its leader, which may be dormant too. [`GroupCore::poll`] must
-    /// follow.
+    /// Compares the digest of a dormant peer with this replica, and returns this replica's digest
+    /// as the answer. There is no answer while this replica may have lost its log or repairs it.
+    ///
+    /// If the peer is ahead, this replica looks for its leader, which may be dormant too.
+    /// [`GroupCore::poll`] must follow.
     pub fn compare(&mut self, peer: NodeId, digest: &Digest) -> Option<Digest> {
-        let own = Digest {
+        if self.may_have_lost_log() || self.is_repairing() {
+            return None;
+        }
+
+        let local_digest = Digest {
             group: self.group,
             recovery_epoch: self.recovery_epoch(),
-            term: self.raw.raft.term,
+            term: self.raw_node.raft.term,
             applied: self.applied,
             leads: self.role == Role::Leader,
             has_messages: false,
         };
-        match self.leader() {
-            _ if self.may_have_lost_log() || self.is_repairing() => return None,
+        if is_behind(&local_digest, digest) {
+            self.catch_up_with(peer);
+        }
+        Some(local_digest)
+    }
+
+    /// Makes contact with the group again, because the dormant `peer` is ahead of this replica.
+    fn catch_up_with(&mut self, peer: NodeId) {
+        if !self.members.contains(&self.node) || !self.members.contains(&peer) {
             // A replica that has missed its own promotion cannot campaign, and one that has missed
             // the peer's may ask only nodes that have left. The report wakes the peer.
-            _ if rank(&own) < rank(digest)
-                && ![self.node, peer]
-                    .iter()
-                    .all(|node| self.members.contains(node)) =>
-            {
-                self.report_log_to(peer);
-            }
-            Some(leader) if rank(&own) < rank(digest) && leader == self.node => {
-                self.probe_peer(peer)
-            }
-            Some(_) if rank(&own) < rank(digest) => self.forget_leader(),
-            Some(_) | None => {}
+            self.report_log_to(peer);
+        } else if self.leader() == Some(self.node) {
+            self.probe_peer(peer);
+        } else if self.leader().is_some() {
+            self.forget_leader();
         }
-        Some(own)
     }
 
     /// Opens a replica and applies its log, without writing or sending anything. Returns it as a
-    /// dormant one if it is settled and passes `is_idle`.
+    /// dormant one if it is settled and passes `is_idle`. Otherwise, and after any error, returns
+    /// `None`: the replica then needs an actor.
     pub(super) fn load(
-        (node, group, store): (NodeId, GroupId, Arc<dyn LogStore>),
+        location: ReplicaLocation,
         members: &[NodeId],
         machine: M,
         options: Options,
         is_idle: impl FnOnce(&mut Self) -> bool,
     ) -> Option<(DormantGroup, M)> {
-        let stored = store.state(group).ok()?;
-        let mut effects = Vec::new();
+        let ReplicaLocation { node, group, store } = location;
+        let stored_state = store.state(group).ok()?;
+
         // The index of a deep backlog takes long to restore, and its actor's start can wait for
         // that.
-        if stored
-            .as_ref()
-            .is_some_and(|state| state.snapshot_chunks > 1)
+        if let Some(state) = &stored_state
+            && state.snapshot_chunks > 1
         {
             return None;
         }
+
+        let mut effects = Vec::new();
         let mut core =
             Self::open(node, group, members, store, machine, options, &mut effects).ok()?;
         core.poll(&mut effects).ok()?;
-        let is_needless = |write: &Write| match write {
-            Write::State { state, .. } => stored.as_ref().is_none_or(|stored| stored == state),
-            _ => false,
+
+        let can_skip_effects = effects
+            .iter()
+            .all(|effect| can_skip_effect(effect, stored_state.as_ref()));
+        if !can_skip_effects || !core.is_settled() || !is_idle(&mut core) {
+            return None;
+        }
+
+        let wake_state = WakeState {
+            is_new: stored_state.is_none(),
+            ..core.wake_state()
         };
-        let is_unchanged = effects.iter().all(|effect| match effect {
-            Effect::Write { writes, .. } => writes.iter().all(is_needless),
-            other => matches!(other, Effect::Role { .. } | Effect::Members),
-        });
-        (is_unchanged && core.is_settled() && is_idle(&mut core))
-            .then(|| core.take_apart(stored.is_none()))
+        Some(core.into_dormant_with(&wake_state))
+    }
+}
+
+/// Whether a replica that was just opened can fall dormant without performing `effect`.
+///
+/// It can skip a write of the state that is stored already. If there is no `stored_state`, it
+/// writes its first state when it is woken.
+fn can_skip_effect<E>(effect: &Effect<E>, stored_state: Option<&ReplicaState>) -> bool {
+    match effect {
+        Effect::Role { .. } | Effect::Members => true,
+        Effect::Write { writes, .. } => writes.iter().all(|write| match write {
+            Write::State { state, .. } => stored_state.is_none_or(|stored| stored == state),
+            _ => false,
+        }),
+        _ => false,
     }
 }

@@ -8,17 +8,18 @@ use crate::machine::Machine;
 /// How many ticks the other members of a new group wait, so that the preferred leader campaigns
 /// first.
 const FIRST_ELECTION_DELAY_TICKS: u64 = 5;
+
 /// How many times the election backoff may double while elections keep failing. With three members
 /// it reaches at most 11 s, and half of that on average.
 const ELECTION_PAUSE_DOUBLINGS_MAX: u32 = 4;
 
 impl<M: Machine> GroupCore<M> {
-    /// A pseudo-random number (xorshift), seeded differently on each member.
+    /// Draws a pseudo-random number (xorshift). The sequence differs on each member.
     pub(super) fn next_random(&mut self) -> u64 {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        self.random
+        self.random_state ^= self.random_state << 13;
+        self.random_state ^= self.random_state >> 7;
+        self.random_state ^= self.random_state << 17;
+        self.random_state
     }
 
     /// Schedules the next election with randomised exponential backoff.
@@ -26,18 +27,22 @@ impl<M: Machine> GroupCore<M> {
     /// On a busy machine, votes can take longer than the first delay. Without backoff, thousands of
     /// groups would campaign again before their votes arrive, and the load would keep all votes
     /// late forever.
-    pub(super) fn pause_elections(&mut self) {
+    pub(super) fn back_off_elections(&mut self) {
         self.election_in_ticks = self.next_random() % self.election_pause_max();
         self.elections_without_result += 1;
     }
 
+    /// The bound for the random pause before the next campaign, in ticks. It doubles with each
+    /// election that fails.
     pub(super) fn election_pause_max(&self) -> u64 {
-        self.first_election_pause_max()
-            << self
-                .elections_without_result
-                .min(ELECTION_PAUSE_DOUBLINGS_MAX)
+        let doublings = self
+            .elections_without_result
+            .min(ELECTION_PAUSE_DOUBLINGS_MAX);
+        self.first_election_pause_max() << doublings
     }
 
+    /// The bound for the random pause before any backoff, in ticks. It grows with the number of
+    /// voters, so that two of them seldom campaign at once.
     fn first_election_pause_max(&self) -> u64 {
         2 * self.members.len() as u64 + 1
     }
@@ -47,25 +52,24 @@ impl<M: Machine> GroupCore<M> {
         if self.campaigns_last() {
             return;
         }
-        let soon = self.next_random() % self.first_election_pause_max();
-        self.election_in_ticks = self.election_in_ticks.min(soon);
+        let pause_ticks = self.next_random() % self.first_election_pause_max();
+        self.election_in_ticks = self.election_in_ticks.min(pause_ticks);
     }
 
     /// Resets the backoff once an entry of the current term is committed.
-    pub(super) fn election_succeeded(&mut self) {
+    pub(super) fn reset_election_backoff(&mut self) {
         self.elections_without_result = 0;
         self.election_in_ticks = self.election_in_ticks.min(self.election_pause_max());
     }
 
-    /// Staggers the members' first campaigns by their rank, so that split votes are rare.
+    /// Resets the backoff, and schedules the next campaign by this replica's rank among the voters
+    /// that are reachable and healthy. So the voters take turns, and split votes are rare.
     pub(super) fn restart_election_timer(&mut self) {
         self.elections_without_result = 0;
-        let before_this = self
-            .members
-            .iter()
-            .take_while(|member| **member != self.node);
-        let rank = before_this
-            .filter(|member| !self.is_down(**member) && !self.is_sick(**member))
+
+        let earlier_voters = self.members.iter().take_while(|voter| **voter != self.node);
+        let rank = earlier_voters
+            .filter(|voter| !self.is_down(**voter) && !self.is_sick(**voter))
             .count();
         self.election_in_ticks = rank as u64;
         if self.campaigns_last() {
@@ -73,13 +77,14 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// In a new group, delays this replica's campaign so that the preferred leader `to` goes first,
-    /// if it is reachable and healthy.
+    /// In a new group, delays this replica's campaign so that `preferred_leader` goes first, if
+    /// that node is reachable and healthy.
     ///
     /// The members open their replicas at different times, and a replica that opens late misses
     /// earlier vote requests.
-    pub fn let_campaign_first(&mut self, to: NodeId) {
-        if self.raw.raft.term == 0 && !self.is_down(to) && !self.is_sick(to) {
+    pub fn let_campaign_first(&mut self, preferred_leader: NodeId) {
+        let is_new_group = self.raw_node.raft.term == 0;
+        if is_new_group && !self.is_down(preferred_leader) && !self.is_sick(preferred_leader) {
             self.election_in_ticks += FIRST_ELECTION_DELAY_TICKS;
         }
     }

@@ -16,36 +16,48 @@
 //!   replica ignores older epochs. Unless it is empty, it also ignores newer epochs, until its
 //!   owner tells it of the recovery.
 
-use raft::eraftpb::{ConfState, EntryType};
+use raft::eraftpb::ConfState;
 
+use super::codec::EntryId;
 use super::compaction::restore;
-use super::{Content, Effect, Error, GroupCore, check_version, log_loss, repair};
+use super::entry::{self, INTERNAL_VERSION};
+use super::ready::apply_content;
+use super::{Content, Effect, Error, GroupCore, check_version, repair};
 use crate::log::{LogEntry, LogStore, ReplicaState, Write};
-use crate::machine::{Machine, Meta};
+use crate::machine::Machine;
 use crate::version::Versions;
 use crate::{GroupId, NodeId};
 
 impl<M: Machine> GroupCore<M> {
     /// The epoch of the latest forced recovery; 0 if there was none.
     pub fn recovery_epoch(&self) -> u64 {
-        self.raw.store().state.recovery_epoch
+        self.state().recovery_epoch
     }
 
-    /// Whether to accept a Raft message whose sender has the given `recovery_epoch`.
-    pub(super) fn accepts_recovery_epoch(&mut self, from: NodeId, recovery_epoch: u64) -> bool {
-        let own = self.recovery_epoch();
-        let passes = recovery_epoch == own
-            || (recovery_epoch > own && self.await_existing_group(recovery_epoch));
-        if !passes {
-            tracing::debug!(
-                group = self.group,
-                from,
-                recovery_epoch,
-                own,
-                "a peer is in a different forced recovery epoch"
-            );
+    /// Compares the `recovery_epoch` of a Raft message from the peer `from` with this replica's. An
+    /// empty replica in the log-loss state adopts a newer epoch.
+    ///
+    /// Returns whether both are now in the same epoch. If not, the message must be dropped.
+    pub(super) fn negotiate_recovery_epoch(&mut self, from: NodeId, recovery_epoch: u64) -> bool {
+        let local_epoch = self.recovery_epoch();
+        if recovery_epoch == local_epoch {
+            return true;
         }
-        passes
+        if recovery_epoch > local_epoch {
+            let has_adopted_epoch = self.await_existing_group(recovery_epoch);
+            if has_adopted_epoch {
+                return true;
+            }
+        }
+
+        tracing::debug!(
+            group = self.group,
+            from,
+            recovery_epoch,
+            own = local_epoch,
+            "a peer is in a different forced recovery epoch"
+        );
+        false
     }
 
     /// Adopts the recovery epoch that the machine has recorded, for a replica that joined without
@@ -53,8 +65,8 @@ impl<M: Machine> GroupCore<M> {
     /// follow.
     pub fn learn_recovery_epoch(&mut self, recovery_epoch: u64) {
         if recovery_epoch > self.recovery_epoch() {
-            self.raw.mut_store().state.recovery_epoch = recovery_epoch;
-            self.members_replaced = true;
+            self.state_mut().recovery_epoch = recovery_epoch;
+            self.must_store_recovery = true;
         }
     }
 
@@ -64,52 +76,50 @@ impl<M: Machine> GroupCore<M> {
         if placement_epoch <= self.recovery_epoch() || !voters.contains(&self.node) {
             return;
         }
+
         // A survivor that has lost its disk only records the epoch and waits: other replicas have
         // its data by now.
-        if self.await_existing_group(placement_epoch) {
+        let has_lost_disk = self.await_existing_group(placement_epoch);
+        if has_lost_disk {
             return;
         }
+
         tracing::warn!(
             group = self.group,
             ?voters,
             before = ?self.members,
             "forced recovery of the group: entries that only the lost replicas held are lost"
         );
-        let raft = &mut self.raw.raft;
+        let raft = &mut self.raw_node.raft;
         let term = raft.term;
         raft.become_follower(term, raft::INVALID_ID);
         self.set_members(&ConfState {
             voters: voters.to_vec(),
             ..ConfState::default()
         });
-        let state = &mut self.raw.mut_store().state;
-        *state = ReplicaState {
-            may_have_lost_log: state.may_have_lost_log,
-            ..recovered_state(state, voters, placement_epoch)
-        };
+        *self.state_mut() = recovered_state(self.state(), voters, placement_epoch);
+
         self.forget_reports();
         self.forget_answers();
-        self.members_replaced = true;
+        self.must_store_recovery = true;
     }
 
-    /// Emits the effects of [`GroupCore::force_recovery`].
+    /// Emits the effects of a forced recovery, or of a newly learnt recovery epoch: reports the
+    /// members, and persists the replica state.
     pub(super) fn poll_forced_recovery(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        if !std::mem::take(&mut self.members_replaced) {
+        if !self.must_store_recovery {
             return;
         }
+        self.must_store_recovery = false;
+
         self.refresh_members(out);
         self.restart_election_timer();
-        out.push(Effect::Write {
-            writes: vec![Write::State {
-                group: self.group,
-                state: self.raw.store().state.clone(),
-            }],
-            sync: true,
-            number: None,
-        });
+        out.push(Effect::synced_write(vec![self.state_write()]));
     }
 }
 
+/// Returns `state` as it is after the forced recovery with this `placement_epoch`, which leaves
+/// only `voters` in the group.
 fn recovered_state(state: &ReplicaState, voters: &[NodeId], placement_epoch: u64) -> ReplicaState {
     let mut voters = voters.to_vec();
     voters.sort_unstable();
@@ -142,6 +152,10 @@ pub fn recovery_writes(
 
 /// Applies a stopped replica's whole log to `machine`, including uncommitted entries. Returns the
 /// last index.
+///
+/// # Errors
+/// Fails if the snapshot or an entry is missing or cannot be read, if the machine rejects the
+/// snapshot, or if this node does not support a version in the log.
 pub fn replay<M: Machine>(
     store: &dyn LogStore,
     group: GroupId,
@@ -150,57 +164,38 @@ pub fn replay<M: Machine>(
     versions: &Versions,
 ) -> Result<u64, Error> {
     restore(store, group, state, machine, versions)?;
-    let last = store.last_index(group, state.generation)?.unwrap_or(0);
-    for index in state.snapshot_index + 1..=last {
+
+    let last_index = store.last_index(group, state.generation)?.unwrap_or(0);
+    for index in state.snapshot_index + 1..=last_index {
         let Some(entry) = store.entry(group, state.generation, index)? else {
             return Err(crate::log::Error::Missing { group, index }.into());
         };
         replay_entry(group, &entry, machine, versions)?;
     }
-    Ok(last.max(state.snapshot_index))
+    Ok(last_index.max(state.snapshot_index))
 }
 
-/// Applies a stored entry to `machine` and drops the effects. Returns the entry's index.
+/// Applies a stored entry to `machine`, and drops the effects. Skips the entries that only concern
+/// Raft. Fails if this node does not support the entry's version.
 pub(super) fn replay_entry<M: Machine>(
     group: GroupId,
     entry: &LogEntry,
     machine: &mut M,
     versions: &Versions,
-) -> Result<u64, Error> {
-    let LogEntry { index, term, .. } = *entry;
-    match Content::of(&entry.data)
-        .filter(|_| i32::from(entry.kind) == EntryType::EntryNormal as i32)
-    {
-        Some(Content {
-            version: log_loss::INTERNAL_VERSION,
-            payload: repair::LOST,
-            ..
-        }) => machine.apply_lost(index),
-        Some(Content {
-            version: log_loss::INTERNAL_VERSION,
-            ..
-        })
-        | None => {}
-        Some(Content {
-            version,
-            time_ms,
-            payload,
-            holes,
-        }) => {
-            check_version(group, index, version, versions)?;
-            match (
-                Meta {
-                    index,
-                    term,
-                    time_ms,
-                    version,
-                },
-                &holes[..],
-            ) {
-                (meta, []) => machine.apply(&meta, payload, &mut Vec::new()),
-                (meta, _) => machine.apply_partial(&meta, payload, &holes, &mut Vec::new()),
-            }
-        }
+) -> Result<(), Error> {
+    if !entry::is_normal(entry) {
+        return Ok(());
     }
-    Ok(index)
+    let Some(content) = Content::decode(&entry.data) else {
+        return Ok(());
+    };
+
+    let LogEntry { index, term, .. } = *entry;
+    if content.version != INTERNAL_VERSION {
+        check_version(group, index, content.version, versions)?;
+        apply_content(machine, EntryId { index, term }, &content, &mut Vec::new());
+    } else if content.payload == repair::LOST_PAYLOAD {
+        machine.apply_lost(index);
+    }
+    Ok(())
 }

@@ -4,8 +4,10 @@
 /// exponential backoff.
 #[derive(Debug, Default)]
 pub(super) struct Heartbeats {
-    in_ticks: u32,
-    unanswered: u32,
+    /// The ticks to skip before the next heartbeat.
+    pause_ticks: u32,
+    /// The number of heartbeats since a follower last answered.
+    unanswered_count: u32,
 }
 
 impl Heartbeats {
@@ -14,16 +16,19 @@ impl Heartbeats {
 
     /// Advances the timer. Returns whether a heartbeat is due.
     pub(super) fn tick(&mut self) -> bool {
-        if self.in_ticks > 0 {
-            self.in_ticks -= 1;
+        if self.pause_ticks > 0 {
+            self.pause_ticks -= 1;
             return false;
         }
-        self.in_ticks = (1 << self.unanswered.min(Self::DOUBLINGS_MAX)) - 1;
-        self.unanswered += 1;
+
+        let interval_ticks = 1 << self.unanswered_count.min(Self::DOUBLINGS_MAX);
+        self.pause_ticks = interval_ticks - 1;
+        self.unanswered_count += 1;
         true
     }
 
-    pub(super) fn answered(&mut self) {
+    /// Makes the timer fire on every tick again, as it should when a follower has answered.
+    pub(super) fn reset_backoff(&mut self) {
         *self = Self::default();
     }
 }

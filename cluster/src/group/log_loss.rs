@@ -32,30 +32,37 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost_raft::Message as _;
 use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType};
-use raft::{GetEntriesContext, ProgressState, ProgressTracker, StateRole};
+use raft::{GetEntriesContext, ProgressState, ProgressTracker};
 
 use super::codec::{self, LogReport};
+use super::entry::INTERNAL_VERSION;
 use super::members::decode_members;
+use super::terms::LogEnd;
 use super::{ACTIVE_TICKS, Effect, GroupCore};
 use crate::NodeId;
-use crate::log::Write;
 use crate::machine::Machine;
 
-/// The version that marks internal entries, which are not applied to the machine.
-pub(super) const INTERNAL_VERSION: u16 = 0;
-/// The tag of a readmission entry. It is followed by `node:u64 incarnation:u64 recovery_epoch:u64`,
-/// little-endian, and the members as raft's ConfState.
-const READMIT: u8 = 1;
+/// The first byte of the payload of a readmission entry. It is followed by
+/// `node:u64 incarnation:u64 recovery_epoch:u64`, little-endian, and the members as raft's
+/// ConfState.
+const READMISSION_TAG: u8 = 1;
+
+/// The length in bytes of a readmission entry's payload without the members.
+const READMISSION_FIXED_LEN: usize = 25;
+
 /// The number of the write that ends the log-loss state. It cannot collide with `Ready` numbers,
 /// which count from 1.
-pub(super) const CLEARED: u64 = u64::MAX;
-/// A replica with log loss reports on every tick for this many ticks, and then every
-/// [`REPORT_PERIOD_TICKS`].
+pub(super) const EXIT_WRITE_NUMBER: u64 = u64::MAX;
+
+/// A replica with log loss reports on every tick for this many ticks.
 const EAGER_REPORT_TICKS: u64 = 10;
+
+/// The interval at which a replica with log loss reports after [`EAGER_REPORT_TICKS`].
 const REPORT_PERIOD_TICKS: u64 = 10;
+
 /// A report of an empty log expires after this many ticks. Its sender repeats it before then.
 const REPORT_VALID_TICKS: u64 = 20;
 
@@ -68,10 +75,10 @@ pub(super) struct LogLoss {
     empty_peers: BTreeMap<NodeId, u64>,
     /// As a leader: the peers that asked to be readmitted.
     readmissions: BTreeMap<NodeId, Readmission>,
-    /// The replica state has changed and must be persisted.
-    state_changed: bool,
+    /// The replica state has changed, and the next poll must persist it.
+    must_store_state: bool,
     /// The next poll must send a log report to the peers.
-    report_due: bool,
+    is_report_due: bool,
     /// In the log-loss state: the last leader or candidate that assumed this replica still had its
     /// log.
     contacted_by: Option<NodeId>,
@@ -89,47 +96,63 @@ pub(super) struct LogLoss {
     exit: Option<LogLossExit>,
 }
 
+/// The progress of the write that ends the log-loss state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LogLossExit {
+    /// The next poll must emit the write.
     Due,
+    /// The writer has the write, and has not reported it as persisted.
     Submitted,
 }
 
+/// A leader's record of a peer that has reported log loss.
 #[derive(Clone, Copy, Debug)]
 struct Readmission {
+    /// The incarnation of the peer's node that has sent the report.
     incarnation: u64,
+    /// The leader's term at that time. The record is void in any other term.
     term: u64,
-    /// The index of the readmission entry; 0 if it is not appended yet.
-    index: u64,
+    /// The index of the readmission entry; `None` if it is not appended yet.
+    index: Option<u64>,
 }
 
 impl<M: Machine> GroupCore<M> {
     /// Whether this replica may have lost its log, and has not caught up since.
     pub fn may_have_lost_log(&self) -> bool {
-        self.raw.store().state.may_have_lost_log || self.log_loss.exit.is_some()
+        self.state().may_have_lost_log || self.is_leaving_log_loss()
     }
 
-    /// Names nodes to report to, for as long as this replica has lost its log and knows no members.
-    /// Their replicas may be dormant, and would never call.
+    /// Whether the write that ends the log-loss state is due or in flight.
+    fn is_leaving_log_loss(&self) -> bool {
+        self.log_loss.exit.is_some()
+    }
+
+    /// Makes a replica that has lost its log, and knows no members, send its log reports to
+    /// `nodes`. The replicas there may be dormant, and would never contact this one.
     pub fn seek_group(&mut self, nodes: &[NodeId]) {
         if self.may_have_lost_log()
             && self.members.is_empty()
             && self.log_loss.initial_voters.is_empty()
         {
             self.log_loss.initial_voters = nodes.to_vec();
-            self.log_loss.report_due = true;
+            self.log_loss.is_report_due = true;
         }
     }
 
     /// Enters the log-loss state, because this empty replica has learnt that it once had entries.
-    pub(super) fn detect_log_loss(&mut self) {
+    pub(super) fn enter_log_loss(&mut self) {
+        assert_eq!(
+            self.last_index(),
+            0,
+            "a log that has lost only some of its entries is a fatal error"
+        );
         tracing::warn!(
             group = self.group,
             "the replica held entries that the group has lost, and is being restored"
         );
-        self.raw.mut_store().state.may_have_lost_log = true;
-        self.log_loss.state_changed = true;
-        self.log_loss.report_due = true;
+        self.state_mut().may_have_lost_log = true;
+        self.log_loss.must_store_state = true;
+        self.log_loss.is_report_due = true;
     }
 
     /// Handles a tick while this replica may have lost its log: tries to bootstrap the group, if
@@ -141,68 +164,58 @@ impl<M: Machine> GroupCore<M> {
         if self.options.bootstrap_after_ticks > 0 {
             self.try_bootstrap();
         }
+
         // Limit the rate of reports: all replicas of a node may have lost their logs at once.
-        if self.log_loss.exit.is_none()
-            && (ticks <= EAGER_REPORT_TICKS || ticks.is_multiple_of(REPORT_PERIOD_TICKS))
-        {
-            self.log_loss.report_due = true;
+        let is_report_tick =
+            ticks <= EAGER_REPORT_TICKS || ticks.is_multiple_of(REPORT_PERIOD_TICKS);
+        if is_report_tick && !self.is_leaving_log_loss() {
+            self.log_loss.is_report_due = true;
         }
     }
 
-    /// Whether the only other voter has reported an intact log. That voter then has all committed
-    /// entries, and is part of every quorum.
-    fn votes_with_partner(&self) -> bool {
-        self.members.len() == 2
-            && self
-                .log_loss
-                .intact_partner
-                .is_some_and(|other| self.members.contains(&other))
+    /// Whether this replica may vote and acknowledge despite its log loss, because the only other
+    /// voter has reported an intact log. That voter has all committed entries, and is part of every
+    /// quorum.
+    pub(super) fn votes_with_partner(&self) -> bool {
+        let Some(partner) = self.log_loss.intact_partner else {
+            return false;
+        };
+        self.members.len() == 2 && self.members.contains(&partner)
     }
 
-    /// Whether the group has two voters, and no third one can have been added without this
-    /// replica's knowledge.
+    /// Whether this replica has an intact log and is one of exactly two voters, and no third voter
+    /// can have been added without its knowledge.
     pub fn is_pair(&self) -> bool {
-        let state = &self.raw.store().state;
-        !self.may_have_lost_log()
-            && !self.lacks_promised_entries()
-            && self.members.len() == 2
-            && self.members.contains(&self.node)
-            && self.applied >= state.commit
-            // An unapplied change may promote a learner, and the other voter may have committed
-            // that change already.
-            && (self.learners.is_empty() || !self.has_unapplied_conf_change())
+        let is_intact = !self.may_have_lost_log() && !self.lacks_promised_entries();
+        let is_one_of_two = self.members.len() == 2 && self.members.contains(&self.node);
+        let has_applied_commits = self.applied >= self.state().commit;
+        if !is_intact || !is_one_of_two || !has_applied_commits {
+            return false;
+        }
+
+        // An unapplied change may promote a learner, and the other voter may have committed that
+        // change already.
+        self.learners.is_empty() || !self.has_unapplied_conf_change()
     }
 
     /// Whether the log holds a membership change, committed or not, that this replica has not
-    /// applied.
+    /// applied. Entries that cannot be read are assumed to include one.
     fn has_unapplied_conf_change(&self) -> bool {
-        let log = &self.raw.raft.raft_log;
-        let rest = log.slice(
-            self.applied + 1,
-            log.last_index() + 1,
-            None,
-            GetEntriesContext::empty(false),
-        );
-        // Assume that unreadable entries include a membership change.
-        rest.map_or(true, |rest| {
-            let is_change = |entry: &Entry| entry.entry_type != EntryType::EntryNormal as i32;
-            rest.len() as u64 + self.applied < log.last_index() || rest.iter().any(is_change)
-        })
-    }
+        let log = &self.raw_node.raft.raft_log;
+        let context = GetEntriesContext::empty(false);
+        let Ok(entries) = log.slice(self.applied + 1, log.last_index() + 1, None, context) else {
+            return true;
+        };
 
-    /// Whether this is a vote request that a replica with log loss must not pass to raft-rs.
-    pub(super) fn ignores_candidate(&self, message: &Message) -> bool {
-        let kind = message.get_msg_type();
-        matches!(
-            kind,
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-        ) && !self.votes_with_partner()
+        let are_some_unread = self.applied + (entries.len() as u64) < log.last_index();
+        let is_change = |entry: &Entry| entry.entry_type != EntryType::EntryNormal as i32;
+        are_some_unread || entries.iter().any(is_change)
     }
 
     /// Answers a vote request with a log report, so that the candidate learns of the log loss.
     pub(super) fn report_to_candidate(&mut self, candidate: NodeId) {
-        if self.log_loss.exit.is_none() {
-            self.log_loss.report_due = true;
+        if !self.is_leaving_log_loss() {
+            self.log_loss.is_report_due = true;
             self.log_loss.contacted_by = Some(candidate);
         }
     }
@@ -210,58 +223,64 @@ impl<M: Machine> GroupCore<M> {
     /// Whether the log lacks entries that an earlier, removed replica on this node had
     /// acknowledged.
     pub(super) fn lacks_promised_entries(&self) -> bool {
-        let log = &self.raw.raft.raft_log;
-        let state = &self.raw.store().state;
-        (log.last_term(), log.last_index()) < (state.promised_term, state.promised_index)
+        self.log_end() < LogEnd::promised_by(self.state())
     }
 
-    /// Called while there is no known leader. Sends a log report to all peers if the log lacks
-    /// entries that an earlier replica on this node had acknowledged: an idle leader that mistakes
-    /// this replica for the earlier one would never contact it.
+    /// Schedules a log report to all peers if the log lacks entries that an earlier replica on this
+    /// node had acknowledged. Called while no leader is known: an idle leader that mistakes this
+    /// replica for the earlier one would never contact it.
     pub(super) fn report_missing_entries(&mut self) {
-        self.log_loss.report_due |= !self.may_have_lost_log() && self.lacks_promised_entries();
-    }
-
-    /// Schedules a log report to `leader`, whether or not this replica has lost its log.
-    pub(super) fn report_log_to(&mut self, leader: NodeId) {
-        self.log_loss.report_to = Some(leader);
-    }
-
-    /// Ignores a heartbeat's commit index, which is based on acknowledgements for the lost log.
-    /// This replica may have different entries at those indexes, so it learns the commit index only
-    /// from appends.
-    pub(super) fn distrust_heartbeat(&mut self, message: &mut Message) {
-        if message.get_msg_type() == MessageType::MsgHeartbeat {
-            let log = &self.raw.raft.raft_log;
-            if message.commit > log.last_index() && self.log_loss.exit.is_none() {
-                self.log_loss.report_due = true;
-                self.log_loss.contacted_by = Some(message.from);
-            }
-            message.commit = message.commit.min(log.committed);
+        if !self.may_have_lost_log() && self.lacks_promised_entries() {
+            self.log_loss.is_report_due = true;
         }
     }
 
-    /// In a group of two voters, lets the other voter (the partner) get this replica's vote even
-    /// with a shorter log, if that log is intact. The partner has all committed entries; any extra
-    /// ones here are entries that it sent as leader but did not persist. This does not apply during
-    /// a membership change, because a new voter may have committed them together with this replica.
-    pub(super) fn defer_to_partner(&self, message: &mut Message) {
-        let log = &self.raw.raft.raft_log;
-        let own = (log.last_term(), log.last_index());
-        if self.may_have_lost_log()
-            && self.votes_with_partner()
-            && self.log_loss.intact_partner == Some(message.from)
-            && (message.log_term, message.index) < own
-            && !self.has_unapplied_conf_change()
-        {
-            (message.log_term, message.index) = own;
+    /// Schedules a log report to `peer`, whether or not this replica has lost its log.
+    pub(super) fn report_log_to(&mut self, peer: NodeId) {
+        self.log_loss.report_to = Some(peer);
+    }
+
+    /// If `message` is a heartbeat, lowers its commit index to the one that this replica knows.
+    ///
+    /// The leader's number is based on acknowledgements for the lost log, and this replica may have
+    /// different entries at those indexes. So it learns the commit index only from appends.
+    pub(super) fn distrust_heartbeat(&mut self, message: &mut Message) {
+        if message.get_msg_type() != MessageType::MsgHeartbeat {
+            return;
+        }
+        if message.commit > self.last_index() && !self.is_leaving_log_loss() {
+            // The leader does not know of the log loss yet.
+            self.log_loss.is_report_due = true;
+            self.log_loss.contacted_by = Some(message.from);
+        }
+        message.commit = message.commit.min(self.raw_node.raft.raft_log.committed);
+    }
+
+    /// In a group of two voters, lets the other voter (the partner) get the vote of this replica
+    /// with log loss even with a shorter log, if that log is intact. For that, `vote_request` is
+    /// changed to show a log as long as this one.
+    ///
+    /// The partner has all committed entries; any extra ones here are entries that it sent as
+    /// leader but did not persist. This does not apply during a membership change, because a new
+    /// voter may have committed them together with this replica.
+    pub(super) fn defer_to_partner(&self, vote_request: &mut Message) {
+        let is_from_partner =
+            self.votes_with_partner() && self.log_loss.intact_partner == Some(vote_request.from);
+        if !self.may_have_lost_log() || !is_from_partner {
+            return;
+        }
+
+        let log_end = self.log_end();
+        if LogEnd::of_candidate(vote_request) < log_end && !self.has_unapplied_conf_change() {
+            vote_request.log_term = log_end.term;
+            vote_request.index = log_end.index;
         }
     }
 
     /// Records a vote for the current leader, because a vote cast in this term may have been lost
     /// with the log.
     pub(super) fn assume_vote_for_leader(&mut self) {
-        let raft = &mut self.raw.raft;
+        let raft = &mut self.raw_node.raft;
         if raft.leader_id != raft::INVALID_ID && raft.vote == raft::INVALID_ID {
             raft.vote = raft.leader_id;
         }
@@ -271,230 +290,251 @@ impl<M: Machine> GroupCore<M> {
     /// committed entries. It always hides its commit index, so that the leader does not rely on it
     /// too early: see [`GroupCore::has_caught_up`].
     pub(super) fn limit_response(&self, message: &mut Message) {
-        let kind = message.get_msg_type();
-        if kind == MessageType::MsgAppendResponse && !message.reject && !self.votes_with_partner() {
-            message.index = message.index.min(self.raw.raft.raft_log.committed);
-        }
-        if matches!(
-            kind,
-            MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse
-        ) {
-            message.commit = 0;
+        match message.get_msg_type() {
+            MessageType::MsgAppendResponse => {
+                if !message.reject && !self.votes_with_partner() {
+                    message.index = message.index.min(self.raw_node.raft.raft_log.committed);
+                }
+                message.commit = 0;
+            }
+            MessageType::MsgHeartbeatResponse => message.commit = 0,
+            _ => {}
         }
     }
 
     /// Handles a peer's log report.
     pub(super) fn receive_report(&mut self, report: &LogReport) {
-        let mut pair = [report.from, self.node];
-        pair.sort_unstable();
-        let lags_behind =
-            self.may_have_lost_log() && self.raw.raft.raft_log.last_index() <= report.applied;
-        // Trust the peer's report that it and this replica are the only voters: this replica only
-        // knows the initial members, or those of a snapshot, and the group may have shrunk since.
-        if lags_behind && report.is_pair && self.members != pair && report.from != self.node {
-            tracing::debug!(
-                group = self.group,
-                "a replica without its log learns that its group is a pair"
-            );
-            self.set_members(&ConfState {
-                voters: pair.to_vec(),
-                ..ConfState::default()
-            });
-            self.members = pair.to_vec();
-            self.learners.clear();
-            let state = &mut self.raw.mut_store().state;
-            state.voters.clone_from(&self.members);
-            state.learners.clear();
-            self.log_loss.state_changed = true;
+        let peer = report.from;
+        if report.is_pair && peer != self.node {
+            self.learn_of_pair(report);
         }
-        let is_member = self.members.contains(&report.from) || self.learners.contains(&report.from);
-        if !is_member || report.from == self.node {
+        if !self.is_member(peer) || peer == self.node {
             tracing::debug!(
                 group = self.group,
-                from = report.from,
+                from = peer,
                 "a non-member asks to be readmitted"
             );
             return;
         }
-        if report.may_have_lost_log && self.leader() == Some(report.from) {
+
+        if report.may_have_lost_log && self.leader() == Some(peer) {
             // A replica that has lost its log is no longer the leader.
             self.forget_leader();
         }
-        if report.may_have_lost_log && self.is_pair() && self.members.contains(&report.from) {
-            self.report_log_to(report.from);
+        if report.may_have_lost_log && self.is_pair() && self.members.contains(&peer) {
+            // The partner may vote again as soon as it knows that this log is intact.
+            self.report_log_to(peer);
         }
-        let raft = &self.raw.raft;
+
         if self.may_have_lost_log() {
-            if report.is_pair {
-                self.log_loss.intact_partner = Some(report.from);
-            }
-            self.note_peer_log_loss(report);
+            self.handle_report_during_log_loss(report);
         } else if !report.may_have_lost_log {
             self.handle_intact_report(report);
-        } else if raft.term == 0 && raft.raft_log.last_index() == 0 {
+        } else if self.raw_node.raft.term == 0 && self.last_index() == 0 {
             // There was no election yet, and the peer may still need this replica's report to
             // bootstrap.
-            self.log_loss.report_due = true;
-        } else if self.raw.raft.state == StateRole::Leader {
+            self.log_loss.is_report_due = true;
+        } else if self.is_raft_leader() {
             self.readmit(report);
         }
+    }
+
+    /// Handles a peer's `report` that it and this replica are the only voters. A replica with log
+    /// loss that is not ahead of the peer adopts those two as its members: it only knows the
+    /// initial members, or those of a snapshot, and the group may have shrunk since.
+    fn learn_of_pair(&mut self, report: &LogReport) {
+        let mut pair = [report.from, self.node];
+        pair.sort_unstable();
+        let is_ahead = self.last_index() > report.applied;
+        if !self.may_have_lost_log() || is_ahead || self.members == pair {
+            return;
+        }
+
+        tracing::debug!(
+            group = self.group,
+            "a replica without its log learns that its group is a pair"
+        );
+        self.set_members(&ConfState {
+            voters: pair.to_vec(),
+            ..ConfState::default()
+        });
+        self.members = pair.to_vec();
+        self.learners.clear();
+        self.store_members();
+    }
+
+    /// Copies the members into the replica state, and makes the next poll persist that.
+    fn store_members(&mut self) {
+        let state = &mut self.raw_node.mut_store().state;
+        state.voters.clone_from(&self.members);
+        state.learners.clone_from(&self.learners);
+        self.log_loss.must_store_state = true;
+    }
+
+    /// Handles a member's report while this replica is in the log-loss state. The report may show
+    /// that the member is an intact partner, or that the group is new.
+    fn handle_report_during_log_loss(&mut self, report: &LogReport) {
+        if report.is_pair {
+            self.log_loss.intact_partner = Some(report.from);
+        }
+        if report.last_index > 0 {
+            self.log_loss.empty_peers.remove(&report.from);
+        } else {
+            self.log_loss
+                .empty_peers
+                .insert(report.from, self.log_loss.ticks);
+        }
+        self.try_bootstrap();
     }
 
     /// Handles a report from a replica without log loss. If its log is shorter than it had
     /// acknowledged, it was removed and recreated before the group noticed. It has inherited the
     /// tombstone of its predecessor, and needs the whole log.
     fn handle_intact_report(&mut self, report: &LogReport) {
-        let raft = &self.raw.raft;
-        let matched = raft
-            .prs()
-            .get(report.from)
-            .map_or(0, |progress| progress.matched);
-        // A last index of 1 may mean an empty log: an empty replica reports 1 if it knows that the
-        // group exists, so that its peers do not bootstrap a new one (see `poll_log_loss`).
-        let lacks = matched > report.last_index || report.last_index == 1 && matched > 0;
-        if raft.state == StateRole::Leader && lacks && self.reset_progress(report) {
-            self.active_ticks = ACTIVE_TICKS;
-            self.raw.ping();
-            tracing::info!(
-                group = self.group,
-                peer = report.from,
-                "a replica started empty, and is being restored"
-            );
+        let matched_index = self.matched_index(report.from);
+        // A last index of 1 may mean an empty log: see `log_report`.
+        let may_be_empty = report.last_index == 1;
+        let has_lost_entries =
+            matched_index > report.last_index || (may_be_empty && matched_index > 0);
+        if !self.is_raft_leader() || !has_lost_entries {
+            return;
         }
+
+        self.reset_progress(report);
+        self.active_ticks = ACTIVE_TICKS;
+        self.raw_node.ping();
+        tracing::info!(
+            group = self.group,
+            peer = report.from,
+            "a replica started empty, and is being restored"
+        );
     }
 
-    /// Resets a peer's progress, and probes from its reported last index. Returns false if the peer
-    /// is not a member.
-    fn reset_progress(&mut self, report: &LogReport) -> bool {
-        let last_index = self.raw.raft.raft_log.last_index();
-        let Some(progress) = self.raw.raft.mut_prs().get_mut(report.from) else {
-            return false;
+    /// On a leader: forgets what the sender of `report` has acknowledged, and probes its log from
+    /// the reported last index. Does nothing if raft-rs does not know the sender.
+    fn reset_progress(&mut self, report: &LogReport) {
+        let last_index = self.last_index();
+        let Some(progress) = self.raw_node.raft.mut_prs().get_mut(report.from) else {
+            return;
         };
+
         // The peer's acknowledgements were for a log that no longer exists.
         progress.matched = 0;
         progress.committed_index = 0;
         if progress.state == ProgressState::Snapshot {
             // The peer may have discarded its log to make room for this very snapshot, and a second
             // one would need that room again. The probing begins when the transfer has ended.
-            return true;
+            return;
         }
+
         self.snapshots_in_flight.remove(&report.from);
         progress.become_probe();
         progress.next_idx = report.last_index.min(last_index) + 1;
-        true
-    }
-
-    fn note_peer_log_loss(&mut self, report: &LogReport) {
-        let now = self.log_loss.ticks;
-        if report.last_index > 0 {
-            self.log_loss.empty_peers.remove(&report.from);
-        } else {
-            self.log_loss.empty_peers.insert(report.from, now);
-        }
-        self.try_bootstrap();
     }
 
     /// Bootstraps a new group if all other voters have reported an empty log, and no existing group
     /// is known.
     fn try_bootstrap(&mut self) {
-        let now = self.log_loss.ticks;
-        if now < self.options.bootstrap_after_ticks
-            || self.log_loss.exit.is_some()
-            || !self.members.contains(&self.node)
-        {
+        let has_waited = self.log_loss.ticks >= self.options.bootstrap_after_ticks;
+        let is_empty_voter = self.members.contains(&self.node) && self.last_index() == 0;
+        if !has_waited || !is_empty_voter || self.is_leaving_log_loss() {
             return;
         }
-        let heard = |member: &NodeId| {
-            self.log_loss
-                .empty_peers
-                .get(member)
-                .is_some_and(|at| at + REPORT_VALID_TICKS >= now)
-        };
-        let mut others = self.members.iter().filter(|member| **member != self.node);
-        if self.raw.raft.raft_log.last_index() == 0 && others.all(heard) {
+
+        let mut other_voters = self.members.iter().filter(|voter| **voter != self.node);
+        if other_voters.all(|voter| self.has_reported_empty_log(*voter)) {
             // Send one more log report, which the other voters may still need to bootstrap.
-            self.log_loss.report_due = true;
-            self.clear_log_loss();
+            self.log_loss.is_report_due = true;
+            self.begin_log_loss_exit();
         }
     }
 
-    /// Called when an authoritative source reports that the group already exists and has a replica
-    /// on this node. An empty replica then does not bootstrap with its initial voters, but waits
-    /// for a leader to send it the log. `recovery_epoch` is the group's recovery epoch. Returns
-    /// false unless this replica is empty and in the log-loss state.
+    /// Whether `peer` has reported an empty log within the last [`REPORT_VALID_TICKS`].
+    fn has_reported_empty_log(&self, peer: NodeId) -> bool {
+        let report_tick = self.log_loss.empty_peers.get(&peer);
+        report_tick.is_some_and(|tick| tick + REPORT_VALID_TICKS >= self.log_loss.ticks)
+    }
+
+    /// Tells the replica that its group already exists, with this `recovery_epoch`, and has a
+    /// replica on this node. The news must come from an authoritative source.
     ///
-    /// [`GroupCore::poll`] must follow.
+    /// If the replica is empty and in the log-loss state, it does not bootstrap with its initial
+    /// voters, but waits for a leader to send it the log, and the result is true. Any other replica
+    /// does nothing and returns false. [`GroupCore::poll`] must follow.
     pub fn await_existing_group(&mut self, recovery_epoch: u64) -> bool {
-        let holds_nothing = self.raw.raft.raft_log.last_index() == 0 && self.applied == 0;
-        if !self.raw.store().state.may_have_lost_log
-            || self.log_loss.exit.is_some()
-            || !holds_nothing
-        {
+        let is_empty = self.last_index() == 0 && self.applied == 0;
+        if !self.state().may_have_lost_log || self.is_leaving_log_loss() || !is_empty {
             return false;
         }
-        let state = &mut self.raw.mut_store().state;
-        if !self.members.is_empty() || state.recovery_epoch < recovery_epoch {
-            // This is no warning, because a node that joins or starts late gets here too.
-            tracing::info!(
-                group = self.group,
-                recovery_epoch,
-                "the group already exists: the replica is empty, and waits to be restored"
-            );
-            state.recovery_epoch = state.recovery_epoch.max(recovery_epoch);
-            state.voters.clear();
-            state.learners.clear();
-            self.log_loss.initial_voters = std::mem::take(&mut self.members);
-            self.learners.clear();
-            *self.raw.raft.mut_prs() = ProgressTracker::new(self.options.appends_in_flight_max);
-            self.raw.raft.post_conf_change();
-            self.log_loss.intact_partner = None;
-            self.log_loss.state_changed = true;
-            self.log_loss.report_due = true;
+        let is_waiting_already = self.members.is_empty() && self.recovery_epoch() >= recovery_epoch;
+        if is_waiting_already {
+            return true;
         }
+
+        // This is no warning, because a node that joins or starts late gets here too.
+        tracing::info!(
+            group = self.group,
+            recovery_epoch,
+            "the group already exists: the replica is empty, and waits to be restored"
+        );
+        let state = self.state_mut();
+        state.recovery_epoch = state.recovery_epoch.max(recovery_epoch);
+
+        // Without members, the replica cannot bootstrap. It learns the true ones from the log.
+        self.log_loss.initial_voters = std::mem::take(&mut self.members);
+        self.learners.clear();
+        self.store_members();
+        *self.raw_node.raft.mut_prs() = ProgressTracker::new(self.options.appends_in_flight_max);
+        self.raw_node.raft.post_conf_change();
+
+        self.log_loss.intact_partner = None;
+        self.log_loss.is_report_due = true;
         true
     }
 
-    /// Called when an authoritative source reports that this node has the group's only replica. If
-    /// that is a copy from a replaced store (see [`super::salvage`]), nobody could restore it, so
-    /// it goes on with what it has.
+    /// Tells the replica that it is the group's only one. The news must come from an authoritative
+    /// source.
     ///
-    /// [`GroupCore::poll`] must follow.
+    /// If the replica is a copy from a replaced store (see [`super::salvage`]), nobody could
+    /// restore it, so it goes on with what it has. [`GroupCore::poll`] must follow.
     pub fn resume_alone(&mut self) {
-        if self.may_have_lost_log()
-            && self.members == [self.node]
-            && self.raw.raft.raft_log.last_index() > 0
-        {
-            self.clear_log_loss();
+        if self.may_have_lost_log() && self.members == [self.node] && self.last_index() > 0 {
+            self.begin_log_loss_exit();
         }
     }
 
     /// The cluster id in the replica's state; empty if there is none. Unlike the machine's state,
     /// it is known as soon as the replica is open, without a leader.
     pub fn cluster_id(&self) -> &str {
-        &self.raw.store().state.cluster_id
+        &self.state().cluster_id
     }
 
-    /// Persists the id of the cluster that the replica belongs to, unless it is empty.
+    /// Persists the id of the cluster that the replica belongs to. An empty id is ignored.
     /// [`GroupCore::poll`] must follow.
     pub fn learn_cluster_id(&mut self, cluster_id: &str) {
-        if !cluster_id.is_empty() && cluster_id != self.cluster_id() {
-            cluster_id.clone_into(&mut self.raw.mut_store().state.cluster_id);
-            self.raw.mut_store().state.first_peers.clear();
-            self.log_loss.state_changed = true;
+        if cluster_id.is_empty() || cluster_id == self.cluster_id() {
+            return;
         }
+        let state = self.state_mut();
+        cluster_id.clone_into(&mut state.cluster_id);
+        state.first_peers.clear();
+        self.log_loss.must_store_state = true;
     }
 
-    /// While the replica has no cluster id: the ids of the data directories of the peers that its
-    /// node has met.
+    /// The ids of the data directories of the peers that this node has met while the replica had no
+    /// cluster id. Empty once it has one.
     pub fn first_peers(&self) -> &[u64] {
-        &self.raw.store().state.first_peers
+        &self.state().first_peers
     }
 
-    /// Adds to [`GroupCore::first_peers`]. That needs no write of its own: the replica writes its
-    /// state before it first votes, and with its first entries.
+    /// Records that this node has met the peer with `data_dir_id`, unless the replica has a cluster
+    /// id already: see [`GroupCore::first_peers`].
+    ///
+    /// That needs no write of its own: the replica writes its state before it first votes, and with
+    /// its first entries.
     pub fn add_first_peer(&mut self, data_dir_id: u64) {
         if self.cluster_id().is_empty() && !self.first_peers().contains(&data_dir_id) {
-            self.raw.mut_store().state.first_peers.push(data_dir_id);
+            self.state_mut().first_peers.push(data_dir_id);
         }
     }
 
@@ -507,213 +547,258 @@ impl<M: Machine> GroupCore<M> {
         self.log_loss.initial_voters.clear();
     }
 
+    /// This leader's record of `member`, if that has reported log loss in the current term.
+    fn current_readmission(&self, member: NodeId) -> Option<Readmission> {
+        let readmission = self.log_loss.readmissions.get(&member).copied();
+        readmission.filter(|readmission| readmission.term == self.raw_node.raft.term)
+    }
+
     /// Whether `member` has reported log loss in this term, and its commit index has not reached
     /// its readmission entry yet.
     pub(super) fn is_readmitting(&self, member: NodeId) -> bool {
-        let raft = &self.raw.raft;
-        let readmission = self
-            .log_loss
-            .readmissions
-            .get(&member)
-            .filter(|known| known.term == raft.term);
-        readmission.is_some_and(|known| {
-            let knows = raft
-                .prs()
-                .get(member)
-                .map_or(0, |progress| progress.committed_index);
-            known.index == 0 || knows < known.index
-        })
+        let Some(readmission) = self.current_readmission(member) else {
+            return false;
+        };
+        let member_commit = self
+            .progress(member)
+            .map_or(0, |progress| progress.committed_index);
+        readmission.index.is_none_or(|index| member_commit < index)
     }
 
+    /// On a leader: handles a member's report of log loss. The first report of an incarnation
+    /// resets the member's progress. A readmission entry is appended unless one is on its way to
+    /// it.
     fn readmit(&mut self, report: &LogReport) {
-        let term = self.raw.raft.term;
-        let known = self.log_loss.readmissions.get(&report.from);
-        let known =
-            known.filter(|known| (known.incarnation, known.term) == (report.incarnation, term));
-        if let Some(known) = known.filter(|known| report.applied < known.index) {
-            let progress = self.raw.raft.prs().get(report.from);
-            if progress.is_some_and(|progress| progress.matched >= known.index) {
-                // In a group of two voters, the peer already has its readmission entry, but only an
-                // append can tell it the commit index.
-                self.raw.raft.send_append(report.from);
-            }
-            return;
-        }
-        if known.is_none() {
-            let readmission = Readmission {
-                incarnation: report.incarnation,
-                term,
-                index: 0,
-            };
-            self.log_loss.readmissions.insert(report.from, readmission);
-            if !self.reset_progress(report) {
+        assert!(self.is_raft_leader(), "only a leader readmits a replica");
+        let peer = report.from;
+        let previous = self
+            .current_readmission(peer)
+            .filter(|readmission| readmission.incarnation == report.incarnation);
+
+        match previous {
+            Some(Readmission {
+                index: Some(index), ..
+            }) if report.applied < index => {
+                if self.matched_index(peer) >= index {
+                    // In a group of two voters, the peer already has its readmission entry, but
+                    // only an append can tell it the commit index.
+                    self.raw_node.raft.send_append(peer);
+                }
                 return;
             }
-            tracing::debug!(
-                group = self.group,
-                peer = report.from,
-                "a replica catches up before it votes"
-            );
+            // The last proposal was refused, or the peer has skipped the entry by installing a
+            // snapshot. It needs another.
+            Some(_) => {}
+            None => {
+                self.record_readmission(report, None);
+                if self.progress(peer).is_none() {
+                    return;
+                }
+                self.reset_progress(report);
+                tracing::debug!(
+                    group = self.group,
+                    peer,
+                    "a replica catches up before it votes"
+                );
+            }
         }
-        // If an earlier readmission entry exists, the peer has skipped it by installing a snapshot.
-        // Append another.
-        let members = ConfState {
-            voters: self.members.clone(),
-            learners: self.learners.clone(),
-            ..ConfState::default()
+
+        // If the proposal is refused, the peer's next report repeats it.
+        let payload = self.encode_readmission(report);
+        let proposal = self.propose_entry(INTERNAL_VERSION, &[payload], self.last_time_ms);
+        if proposal.is_ok() {
+            self.record_readmission(report, Some(self.last_index()));
+        }
+    }
+
+    /// Records that the sender of `report` awaits its readmission, by the entry at `index` if there
+    /// is one yet.
+    fn record_readmission(&mut self, report: &LogReport, index: Option<u64>) {
+        let readmission = Readmission {
+            incarnation: report.incarnation,
+            term: self.raw_node.raft.term,
+            index,
         };
-        let mut payload = BytesMut::with_capacity(25 + members.encoded_len());
-        payload.put_u8(READMIT);
+        self.log_loss.readmissions.insert(report.from, readmission);
+    }
+
+    /// Encodes the payload of the entry that readmits the sender of `report`.
+    fn encode_readmission(&self, report: &LogReport) -> Bytes {
+        let members = self.conf_state();
+        let mut payload = BytesMut::with_capacity(READMISSION_FIXED_LEN + members.encoded_len());
+        payload.put_u8(READMISSION_TAG);
         payload.put_u64_le(report.from);
         payload.put_u64_le(report.incarnation);
         payload.put_u64_le(self.recovery_epoch());
         payload.put_slice(&members.encode_to_vec());
-        if self
-            .append(INTERNAL_VERSION, &[payload.freeze()], self.last_time_ms)
-            .is_ok()
-        {
-            let readmission = Readmission {
-                incarnation: report.incarnation,
-                term,
-                index: self.raw.raft.raft_log.last_index(),
-            };
-            self.log_loss.readmissions.insert(report.from, readmission);
-        }
+        payload.freeze()
     }
 
-    /// Applies a committed internal entry.
-    pub(super) fn apply_internal(&mut self, mut payload: &[u8], out: &mut Vec<Effect<M::Effect>>) {
-        let Ok(READMIT) = payload.try_get_u8() else {
+    /// Applies the `payload` of a committed readmission entry. If the entry is for this replica, it
+    /// ends the log-loss state. Any other internal entry is ignored.
+    pub(super) fn apply_readmission(
+        &mut self,
+        mut payload: &[u8],
+        out: &mut Vec<Effect<M::Effect>>,
+    ) {
+        let Ok(READMISSION_TAG) = payload.try_get_u8() else {
             return;
         };
-        let (Ok(node), Ok(incarnation)) = (payload.try_get_u64_le(), payload.try_get_u64_le())
-        else {
+        let Ok(node) = payload.try_get_u64_le() else {
             return;
         };
-        if self.members.is_empty()
-            && self.learners.is_empty()
-            && payload
-                .try_get_u64_le()
-                .is_ok_and(|recovery_epoch| recovery_epoch >= self.recovery_epoch())
-            && let Some(members) =
-                decode_members(payload).filter(|members| !members.voters.is_empty())
-        {
-            // This replica knows no members, so it adopts those in the entry. They are current: a
-            // membership change in between lists the previous members too, so the replica would
-            // have learnt them from that change.
-            self.set_members(&members);
-            self.refresh_members(out);
-            self.raw.mut_store().state.voters.clone_from(&self.members);
-            self.raw
-                .mut_store()
-                .state
-                .learners
-                .clone_from(&self.learners);
-            self.log_loss.state_changed = true;
+        let Ok(incarnation) = payload.try_get_u64_le() else {
+            return;
+        };
+        if !self.knows_members() {
+            self.adopt_listed_members(payload, out);
         }
+
         // The replica may still know no members, because it ignores a member list from before the
         // latest forced recovery. It then does not vote until a later entry readmits it.
-        let knows_members = !self.members.is_empty() || !self.learners.is_empty();
-        if (node, incarnation) == (self.node, self.options.incarnation)
-            && self.may_have_lost_log()
-            && knows_members
-        {
+        let is_for_this_replica = node == self.node && incarnation == self.options.incarnation;
+        if is_for_this_replica && self.may_have_lost_log() && self.knows_members() {
             tracing::debug!(
                 group = self.group,
                 "the replica has caught up and votes again"
             );
-            self.clear_log_loss();
+            self.begin_log_loss_exit();
         }
     }
 
-    /// Leaves the log-loss state. This takes effect only once it is persisted, because peers rely
-    /// on this replica's votes and acknowledgements even after a crash.
-    pub(super) fn clear_log_loss(&mut self) {
-        if self.log_loss.exit.is_none() {
-            let state = &mut self.raw.mut_store().state;
-            state.may_have_lost_log = false;
-            state.is_salvaged = false;
-            self.log_loss.exit = Some(LogLossExit::Due);
+    /// Makes a replica that knows no members adopt those of a readmission entry. `fields` is the
+    /// end of that entry: its recovery epoch and its members.
+    ///
+    /// Those members are current: a membership change in between lists the previous members too, so
+    /// the replica would have learnt them from that change.
+    fn adopt_listed_members(&mut self, mut fields: &[u8], out: &mut Vec<Effect<M::Effect>>) {
+        let Ok(recovery_epoch) = fields.try_get_u64_le() else {
+            return;
+        };
+        let Some(members) = decode_members(fields) else {
+            return;
+        };
+        if recovery_epoch < self.recovery_epoch() || members.voters.is_empty() {
+            return;
         }
+
+        self.set_members(&members);
+        self.refresh_members(out);
+        self.store_members();
     }
 
-    /// Called when the end of the log-loss state is persisted.
-    pub(super) fn log_loss_cleared(&mut self) {
+    /// Begins to leave the log-loss state. This takes effect only once it is persisted, because
+    /// peers rely on this replica's votes and acknowledgements even after a crash.
+    pub(super) fn begin_log_loss_exit(&mut self) {
+        if self.is_leaving_log_loss() {
+            return;
+        }
+        let state = self.state_mut();
+        state.may_have_lost_log = false;
+        state.is_salvaged = false;
+        self.log_loss.exit = Some(LogLossExit::Due);
+    }
+
+    /// Lets the replica vote and campaign, now that the end of the log-loss state is persisted.
+    pub(super) fn finish_log_loss_exit(&mut self) {
         self.log_loss.exit = None;
         self.restart_election_timer();
     }
 
-    /// Emits the pending state write and log reports.
+    /// Emits the pending write of the replica state, and the pending log reports.
     pub(super) fn poll_log_loss(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        let ends = self.log_loss.exit == Some(LogLossExit::Due);
-        if std::mem::take(&mut self.log_loss.state_changed) || ends {
-            if ends {
-                self.log_loss.exit = Some(LogLossExit::Submitted);
-            }
+        if self.log_loss.exit == Some(LogLossExit::Due) {
+            self.log_loss.exit = Some(LogLossExit::Submitted);
             out.push(Effect::Write {
-                writes: vec![Write::State {
-                    group: self.group,
-                    state: self.raw.store().state.clone(),
-                }],
+                writes: vec![self.state_write()],
                 sync: true,
-                number: ends.then_some(CLEARED),
+                number: Some(EXIT_WRITE_NUMBER),
             });
+        } else if self.log_loss.must_store_state {
+            out.push(Effect::synced_write(vec![self.state_write()]));
         }
-        let shown_to = self.log_loss.report_to.take();
-        if shown_to.is_none() && !self.log_loss.report_due {
+        self.log_loss.must_store_state = false;
+
+        let mut recipients = Vec::new();
+        if let Some(peer) = self.log_loss.report_to.take() {
+            recipients.push(peer);
+        } else if !self.log_loss.is_report_due {
             return;
         }
-        // See `await_existing_group`: this replica does not know the members yet, and the other
-        // initial voters may not know that the group exists.
-        let awaits = self.may_have_lost_log()
+        if self.log_loss.is_report_due {
+            self.log_loss.is_report_due = false;
+            recipients.extend(self.report_recipients());
+        }
+
+        let report = codec::encode_report(&self.log_report());
+        for to in recipients {
+            let message = report.clone();
+            out.push(Effect::Send { to, message });
+        }
+    }
+
+    /// Whether this replica knows that its group exists, but not its members, and so reports to the
+    /// initial voters. Those may not know that the group exists.
+    fn is_awaiting_group(&self) -> bool {
+        self.may_have_lost_log()
             && self.members.is_empty()
-            && !self.log_loss.initial_voters.is_empty();
-        let has_promised = !self.may_have_lost_log() && self.raw.store().state.promised_index > 0;
-        let report = LogReport {
+            && !self.log_loss.initial_voters.is_empty()
+    }
+
+    /// Describes this replica's log for its peers.
+    fn log_report(&self) -> LogReport {
+        // Report at least 1 if the group is known to exist, because 0 would let peers bootstrap a
+        // new one.
+        let has_promised = !self.may_have_lost_log() && self.state().promised_index > 0;
+        let last_index = if self.is_awaiting_group() || has_promised {
+            self.last_index().max(1)
+        } else {
+            self.last_index()
+        };
+
+        LogReport {
             from: self.node,
             incarnation: self.options.incarnation,
-            // Report at least 1 if the group is known to exist, because 0 would let peers bootstrap
-            // a new one.
-            last_index: self
-                .raw
-                .raft
-                .raft_log
-                .last_index()
-                .max(u64::from(awaits || has_promised)),
+            last_index,
             applied: self.applied,
             may_have_lost_log: self.may_have_lost_log(),
             is_pair: self.is_pair(),
-        };
-        let message = codec::encode_report(&report);
-        if let Some(to) = shown_to {
-            let message = message.clone();
-            out.push(Effect::Send { to, message });
         }
-        if std::mem::take(&mut self.log_loss.report_due) {
-            let leader = self.leader();
-            let is_told = |member: &NodeId| leader.is_none_or(|leader| leader == *member);
-            // Also report to the last peer that made contact and to the leader, which may not be
-            // known as members here.
-            let caller = self
-                .log_loss
-                .contacted_by
-                .filter(|caller| !self.members.contains(caller));
-            let sends = leader
-                .filter(|_| self.members.is_empty() && self.raw.raft.raft_log.last_index() > 0);
-            let sends = sends.filter(|leader| caller != Some(*leader));
-            let founders = self
-                .log_loss
-                .initial_voters
-                .iter()
-                .filter(|founder| awaits && sends != Some(**founder));
-            let members = self.members.iter().filter(|member| is_told(member));
-            let told = members.chain(founders).chain(&caller).chain(&sends);
-            for to in told.filter(|to| **to != self.node) {
-                out.push(Effect::Send {
-                    to: *to,
-                    message: message.clone(),
-                });
+    }
+
+    /// The nodes that get a log report that is due: the leader, or all voters if no leader is
+    /// known, and the nodes that may need the report although they are not known as voters here.
+    fn report_recipients(&self) -> Vec<NodeId> {
+        let mut recipients = self.members.clone();
+        if let Some(leader) = self.leader() {
+            recipients.retain(|voter| *voter == leader);
+        }
+
+        // The last peer that has made contact, and the leader, may not be known as voters here.
+        let contact = self.log_loss.contacted_by;
+        let unknown_contact = contact.filter(|contact| !self.members.contains(contact));
+        let has_entries_but_no_members = self.members.is_empty() && self.last_index() > 0;
+        let unknown_leader = if has_entries_but_no_members && self.leader() != unknown_contact {
+            self.leader()
+        } else {
+            None
+        };
+
+        if self.is_awaiting_group() {
+            for &voter in &self.log_loss.initial_voters {
+                if Some(voter) != unknown_leader {
+                    recipients.push(voter);
+                }
             }
         }
+        if let Some(contact) = unknown_contact {
+            recipients.push(contact);
+        }
+        if let Some(leader) = unknown_leader {
+            recipients.push(leader);
+        }
+
+        recipients.retain(|node| *node != self.node);
+        recipients
     }
 }

@@ -28,18 +28,20 @@
 //! knowing the members learns them from the first such entry, or from a snapshot.
 
 use prost_raft::Message as _;
+use raft::StateRole;
 use raft::eraftpb::{
     ConfChange, ConfChangeType, ConfState, Entry, EntryType, Message, MessageType,
 };
-use raft::{Progress, StateRole};
 
-use super::{ACTIVE_TICKS, Effect, Error, GroupCore, Role, storage, terms};
+use super::terms::LogEnd;
+use super::{ACTIVE_TICKS, Effect, Error, GroupCore, Role, is_majority, storage};
 use crate::log::{LogEntry, LogStore, ReplicaState, Write};
 use crate::machine::Machine;
 use crate::{GroupId, NodeId};
 
 /// How many entries a replica may lag behind the leader and still count as caught up.
 const LAG_MAX: u64 = 64;
+
 /// The maximum number of members in a group. Longer member lists from peers are rejected.
 const MEMBERS_MAX: usize = 64;
 
@@ -66,14 +68,34 @@ pub struct TargetMembers<'a> {
     pub placement_epoch: u64,
 }
 
+/// An empty entry with which a leader finds out that the last membership change is durable: see
+/// [`GroupCore::is_reconfiguration_durable`].
+pub(super) struct DurabilityProbe {
+    /// The index of the entry.
+    index: u64,
+    /// The voters that knew the change to be committed when the entry was appended.
+    informed_voters: Vec<NodeId>,
+}
+
 /// A leader's next step towards the target members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
+    /// Propose this membership change for this node.
     Change(ConfChangeType, NodeId),
+    /// Hand over to this voter, because the leader itself has to leave.
     TransferLeadership(NodeId),
     /// Wait for a replica to catch up or to become available.
     Wait,
+    /// The group has the target members.
     Done,
+}
+
+/// A membership change, as decoded from its log entry.
+struct MembershipChange {
+    /// The change itself. Its `id` is the placement epoch of the decision that has caused it.
+    change: ConfChange,
+    /// The members before the change.
+    previous_members: ConfState,
 }
 
 impl<M: Machine> GroupCore<M> {
@@ -93,7 +115,7 @@ impl<M: Machine> GroupCore<M> {
         if self.role != Role::Leader {
             return Reconfiguration::InProgress;
         }
-        if self.raw.raft.has_pending_conf() || self.raw.raft.lead_transferee.is_some() {
+        if self.raw_node.raft.has_pending_conf() || self.is_transferring() {
             self.active_ticks = ACTIVE_TICKS;
             return Reconfiguration::InProgress;
         }
@@ -119,90 +141,94 @@ impl<M: Machine> GroupCore<M> {
     /// waits until a majority reports the commit index, then appends a probe entry, and waits until
     /// the same voters have persisted it.
     pub fn is_reconfiguration_durable(&mut self) -> bool {
-        let raft = &self.raw.raft;
-        if self.role != Role::Leader || raft.has_pending_conf() || raft.lead_transferee.is_some() {
+        if self.role != Role::Leader
+            || self.raw_node.raft.has_pending_conf()
+            || self.is_transferring()
+        {
             return false;
         }
         self.active_ticks = ACTIVE_TICKS;
-        let is_majority = |count: usize| 2 * count > self.members.len();
-        if let Some((index, informed_voters)) = &self.durability_probe {
-            let has = |voter: &&NodeId| {
-                raft.prs()
-                    .get(**voter)
-                    .is_some_and(|progress| progress.matched >= *index)
-            };
-            if is_majority(informed_voters.iter().filter(has).count()) {
+
+        if let Some(probe) = &self.durability_probe {
+            let voters = || probe.informed_voters.iter().copied();
+            let acknowledging = voters().filter(|voter| self.matched_index(*voter) >= probe.index);
+            if is_majority(acknowledging.count(), self.members.len()) {
                 return true;
             }
-            if is_majority(
-                informed_voters
-                    .iter()
-                    .filter(|voter| !self.unreachable.contains(voter))
-                    .count(),
-            ) {
+
+            // The probe can still succeed while enough of its voters are reachable.
+            let reachable = voters().filter(|voter| !self.is_down(*voter));
+            if is_majority(reachable.count(), self.members.len()) {
                 return false;
             }
         }
-        let knows = |voter: &NodeId| {
-            let progress = raft.prs().get(*voter);
-            *voter == self.node
-                || progress
-                    .is_some_and(|progress| progress.committed_index >= self.last_change_index)
-        };
-        let informed_voters: Vec<NodeId> = self.members.iter().copied().filter(knows).collect();
-        if is_majority(informed_voters.len()) && self.raw.propose(Vec::new(), Vec::new()).is_ok() {
-            self.durability_probe = Some((self.raw.raft.raft_log.last_index(), informed_voters));
-        }
+        self.try_propose_durability_probe();
         false
+    }
+
+    /// Appends a new probe entry, if a majority of the voters knows that the last membership change
+    /// is committed.
+    fn try_propose_durability_probe(&mut self) {
+        let mut informed_voters = self.members.clone();
+        informed_voters.retain(|&voter| {
+            let knows_change = self
+                .progress(voter)
+                .is_some_and(|progress| progress.committed_index >= self.last_change_index);
+            voter == self.node || knows_change
+        });
+        if !is_majority(informed_voters.len(), self.members.len()) {
+            return;
+        }
+
+        let proposal = self.raw_node.propose(Vec::new(), Vec::new());
+        if proposal.is_ok() {
+            self.durability_probe = Some(DurabilityProbe {
+                index: self.last_index(),
+                informed_voters,
+            });
+        }
     }
 
     /// Transfers leadership to the voter `to` once it has the whole log. The transfer times out
     /// after a second. Does nothing if this replica is not the leader, or `to` is not a voter.
     pub fn transfer_leadership(&mut self, to: NodeId) {
-        if self.raw.raft.state == StateRole::Leader && to != self.node && self.members.contains(&to)
-        {
+        if self.is_raft_leader() && to != self.node && self.members.contains(&to) {
             self.active_ticks = ACTIVE_TICKS;
-            self.raw.transfer_leader(to);
+            self.raw_node.transfer_leader(to);
         }
     }
 
     /// Whether a leader transfer is in progress. Proposals are refused meanwhile.
     pub fn is_transferring(&self) -> bool {
-        self.raw.raft.lead_transferee.is_some()
+        self.raw_node.raft.lead_transferee.is_some()
     }
 
-    /// Whether the replica on `member` is reachable, lags only slightly, and is not in the log-loss
-    /// state.
+    /// On a leader: whether the replica on `member` is reachable, lags only slightly, and is not in
+    /// the log-loss state. This replica itself always counts as caught up.
     pub fn has_caught_up(&self, member: NodeId) -> bool {
-        let raft = &self.raw.raft;
-        let last = raft.raft_log.last_index();
-        let has_most = raft
-            .prs()
-            .get(member)
-            .is_some_and(|progress| progress.matched + LAG_MAX >= last);
-        member == self.node
-            || (has_most && self.has_whole_log(member) && !self.unreachable.contains(&member))
+        if member == self.node {
+            return true;
+        }
+        let lags_slightly = self.matched_index(member) + LAG_MAX >= self.last_index();
+        lags_slightly && self.has_whole_log(member) && !self.is_down(member)
     }
 
     /// On a leader: whether the follower on `member` has answered in this term, and is not in the
     /// log-loss state.
     pub(super) fn has_whole_log(&self, member: NodeId) -> bool {
+        let Some(progress) = self.progress(member) else {
+            return false;
+        };
         // A replica in the log-loss state reports a commit index of 0.
-        let is_whole = |progress: &Progress| progress.matched > 0 && progress.committed_index > 0;
-        self.raw.raft.prs().get(member).is_some_and(is_whole) && !self.is_readmitting(member)
+        progress.matched > 0 && progress.committed_index > 0 && !self.is_readmitting(member)
     }
 
-    /// How many of this leader's entries the replica that is furthest behind lacks.
+    /// On a leader: the number of entries that the slowest other member lacks.
     pub fn replica_lag(&self) -> u64 {
-        let raft = &self.raw.raft;
-        let others = raft
-            .prs()
-            .iter()
-            .filter(|(member, _)| **member != self.node);
-        let least = others.map(|(_, progress)| progress.matched).min();
-        least.map_or(0, |matched| {
-            raft.raft_log.last_index().saturating_sub(matched)
-        })
+        let members = self.raw_node.raft.prs().iter();
+        let peers = members.filter(|(member, _)| **member != self.node);
+        let matched_min = peers.map(|(_, progress)| progress.matched).min();
+        matched_min.map_or(0, |matched| self.last_index().saturating_sub(matched))
     }
 
     /// Whether `node` is known to be unreachable.
@@ -210,94 +236,133 @@ impl<M: Machine> GroupCore<M> {
         self.unreachable.contains(&node)
     }
 
+    /// Chooses the leader's next step towards `goal`. All additions come before any removal of a
+    /// voter, and the leader itself leaves last.
     fn next_step(&self, goal: &TargetMembers<'_>, may_join: &dyn Fn(NodeId) -> bool) -> Step {
-        let TargetMembers {
-            voters: wanted,
-            preferred_leader: leader,
-            ..
-        } = *goal;
-        let mut waits = false;
-        if let Some(learner) = self
-            .learners
-            .iter()
-            .find(|learner| !wanted.contains(learner))
-        {
-            return Step::Change(ConfChangeType::RemoveNode, *learner);
-        }
         for learner in &self.learners {
-            // A pending promotion would keep a pair from restoring a voter that has lost its log:
-            // see `is_pair`.
-            let may_promote =
-                self.keeps_majority(None, None) && self.keeps_majority(Some(*learner), None);
-            if may_promote && self.has_caught_up(*learner) {
-                return Step::Change(ConfChangeType::AddNode, *learner);
+            if !goal.voters.contains(learner) {
+                return Step::Change(ConfChangeType::RemoveNode, *learner);
             }
-            waits = true;
         }
-        let is_new = |node: &&NodeId| !self.members.contains(node) && !self.learners.contains(node);
-        for new in wanted.iter().filter(is_new) {
-            if may_join(*new) {
-                return Step::Change(ConfChangeType::AddLearnerNode, *new);
-            }
-            waits = true;
+        if let Some(step) = self.next_addition(goal, may_join) {
+            return step;
         }
-        if waits {
-            return Step::Wait;
+        if let Some(step) = self.next_removal(goal) {
+            return step;
         }
-        let surplus = |node: &&NodeId| !wanted.contains(node) && **node != self.node;
-        // Remove unreachable or lagging voters first.
-        let useless = |node: &&NodeId| !self.has_caught_up(**node);
-        let mut gone = self.members.iter().filter(surplus).filter(useless);
-        if let Some(gone) = gone.next().or_else(|| self.members.iter().find(surplus)) {
-            return if self.keeps_majority(None, Some(*gone)) {
-                Step::Change(ConfChangeType::RemoveNode, *gone)
-            } else {
-                Step::Wait
-            };
-        }
-        if wanted.contains(&self.node) {
+        if goal.voters.contains(&self.node) {
             return Step::Done;
         }
-        let is_transferee = |node: &&NodeId| **node != self.node && self.has_caught_up(**node);
-        let transferees = self.members.iter().filter(is_transferee);
-        let best = transferees
-            .min_by_key(|transferee| (self.is_sick(**transferee), **transferee != leader));
-        best.map_or(Step::Wait, |transferee| {
-            Step::TransferLeadership(*transferee)
-        })
+        match self.choose_successor(goal.preferred_leader) {
+            Some(successor) => Step::TransferLeadership(successor),
+            None => Step::Wait,
+        }
     }
 
-    /// Whether the voters after this change would have a majority that is reachable and holds the
-    /// log.
-    fn keeps_majority(&self, added: Option<NodeId>, removed: Option<NodeId>) -> bool {
-        let voters = self
-            .members
-            .iter()
-            .copied()
-            .filter(|voter| Some(*voter) != removed);
-        let voters: Vec<NodeId> = voters.chain(added).collect();
-        let caught_up = voters
-            .iter()
-            .filter(|voter| self.has_caught_up(**voter))
-            .count();
-        2 * caught_up > voters.len()
+    /// The step that promotes a learner or adds a new one. `None` if all nodes of `goal` are voters
+    /// already.
+    fn next_addition(
+        &self,
+        goal: &TargetMembers<'_>,
+        may_join: &dyn Fn(NodeId) -> bool,
+    ) -> Option<Step> {
+        for &learner in &self.learners {
+            // The present voters must have a majority too: a pending promotion would keep a pair
+            // from restoring a voter that has lost its log (see `is_pair`).
+            let voters = self.members.iter().copied();
+            let may_promote = self.has_caught_up_majority(voters.clone())
+                && self.has_caught_up_majority(voters.chain([learner]));
+            if may_promote && self.has_caught_up(learner) {
+                return Some(Step::Change(ConfChangeType::AddNode, learner));
+            }
+        }
+
+        let mut must_wait = !self.learners.is_empty();
+        for &node in goal.voters {
+            if self.is_member(node) {
+                continue;
+            }
+            if may_join(node) {
+                return Some(Step::Change(ConfChangeType::AddLearnerNode, node));
+            }
+            must_wait = true;
+        }
+        must_wait.then_some(Step::Wait)
     }
 
-    fn propose_change(&mut self, kind: ConfChangeType, node: NodeId, placement_epoch: u64) {
-        let before = ConfState {
+    /// The step that removes a voter that `goal` does not have. `None` if there is no such voter
+    /// besides this leader.
+    fn next_removal(&self, goal: &TargetMembers<'_>) -> Option<Step> {
+        let voters = self.members.iter().copied();
+        let mut surplus_voters = voters
+            .clone()
+            .filter(|voter| *voter != self.node && !goal.voters.contains(voter));
+
+        // Remove unreachable or lagging voters first.
+        let lagging_voter = surplus_voters
+            .clone()
+            .find(|voter| !self.has_caught_up(*voter));
+        let leaving_voter = lagging_voter.or_else(|| surplus_voters.next())?;
+
+        let remaining_voters = voters.filter(|voter| *voter != leaving_voter);
+        if self.has_caught_up_majority(remaining_voters) {
+            Some(Step::Change(ConfChangeType::RemoveNode, leaving_voter))
+        } else {
+            Some(Step::Wait)
+        }
+    }
+
+    /// Chooses the next leader among the other voters that have caught up: a healthy one if
+    /// possible, and among equals `preferred_leader`.
+    fn choose_successor(&self, preferred_leader: NodeId) -> Option<NodeId> {
+        let voters = self.members.iter().copied();
+        voters
+            .filter(|voter| *voter != self.node && self.has_caught_up(*voter))
+            .min_by_key(|voter| (self.is_sick(*voter), *voter != preferred_leader))
+    }
+
+    /// Whether a majority of `voters` is reachable and holds the log.
+    fn has_caught_up_majority(&self, voters: impl Iterator<Item = NodeId> + Clone) -> bool {
+        let caught_up_voters = voters.clone().filter(|voter| self.has_caught_up(*voter));
+        is_majority(caught_up_voters.count(), voters.count())
+    }
+
+    /// Whether `node` is a voter or a learner, as far as this replica knows.
+    pub(super) fn is_member(&self, node: NodeId) -> bool {
+        self.members.contains(&node) || self.learners.contains(&node)
+    }
+
+    /// Whether this replica knows any of the group's members. One that has joined an existing group
+    /// learns them from the log.
+    pub(super) fn knows_members(&self) -> bool {
+        !self.members.is_empty() || !self.learners.is_empty()
+    }
+
+    /// The voters and learners, in the form in which entries list them.
+    pub(super) fn conf_state(&self) -> ConfState {
+        ConfState {
             voters: self.members.clone(),
             learners: self.learners.clone(),
             ..ConfState::default()
-        };
+        }
+    }
+
+    /// Proposes a membership change for `node`, which lists the present members too.
+    fn propose_change(&mut self, kind: ConfChangeType, node: NodeId, placement_epoch: u64) {
+        assert!(
+            !self.raw_node.raft.has_pending_conf(),
+            "the members change one at a time"
+        );
         let mut change = ConfChange {
             node_id: node,
             id: placement_epoch.max(self.recovery_epoch()),
-            context: before.encode_to_vec(),
+            context: self.conf_state().encode_to_vec(),
             ..ConfChange::default()
         };
         change.set_change_type(kind);
+
         self.active_ticks = ACTIVE_TICKS;
-        match self.raw.propose_conf_change(Vec::new(), change) {
+        match self.raw_node.propose_conf_change(Vec::new(), change) {
             Ok(()) => tracing::debug!(
                 group = self.group,
                 member = node,
@@ -306,14 +371,14 @@ impl<M: Machine> GroupCore<M> {
             ),
             // The change is proposed again after the next event.
             Err(error) => {
-                tracing::debug!(group = self.group, %error, "a membership change was not proposed")
+                tracing::debug!(group = self.group, %error, "a membership change was not proposed");
             }
         }
     }
 
     /// Applies a committed membership change. Every replica ignores an invalid one in the same way.
     pub(super) fn apply_change(&mut self, entry: &Entry, out: &mut Vec<Effect<M::Effect>>) {
-        let Some((change, before)) = decode(entry.entry_type, &entry.data) else {
+        let Some(decoded) = decode_change(entry.entry_type, &entry.data) else {
             tracing::warn!(
                 group = self.group,
                 index = entry.index,
@@ -321,31 +386,17 @@ impl<M: Machine> GroupCore<M> {
             );
             return;
         };
-        let is_void = change.id < self.recovery_epoch();
-        let is_known = !self.members.is_empty() || !self.learners.is_empty();
-        // A replica that learnt of a forced recovery late may have applied changes that the
-        // recovery had voided.
-        let has_diverged = self.recovery_epoch() > 0
-            && (self.members != before.voters || self.learners != before.learners);
-        if !is_void && (!is_known || has_diverged) {
-            self.set_members(&before);
-        }
-        if !is_void && let Err(error) = self.raw.apply_conf_change(&change) {
-            tracing::warn!(group = self.group, index = entry.index, %error, "an invalid membership change");
+
+        // A forced recovery voids the changes that were decided before it.
+        let is_void = decoded.change.id < self.recovery_epoch();
+        if !is_void {
+            self.apply_change_to_raft(&decoded, entry.index);
         }
         self.last_change_index = entry.index;
         self.refresh_members(out);
-        let is_added = !is_void
-            && change.node_id == self.node
-            && change.get_change_type() != ConfChangeType::RemoveNode;
-        let since = self
-            .raw
-            .store()
-            .state
-            .placement_epoch
-            .max(self.options.added_since_epoch);
-        if is_added && change.id > 0 && change.id >= since && self.may_have_lost_log() {
-            if self.raw.store().state.is_salvaged {
+
+        if !is_void && self.may_have_lost_log() && self.adds_this_replica(&decoded.change) {
+            if self.state().is_salvaged {
                 // The replica may have applied this entry before, and acknowledged later ones that
                 // it has forgotten.
                 tracing::debug!(
@@ -353,76 +404,104 @@ impl<M: Machine> GroupCore<M> {
                     "a salvaged replica applies its addition, and gets no vote by it"
                 );
             } else {
-                // This entry adds this replica, not an earlier one on the same node. Having applied
-                // it, the replica holds everything that was committed before.
-                self.clear_log_loss();
+                // Having applied its own addition, the replica holds everything that was committed
+                // before.
+                self.begin_log_loss_exit();
             }
         }
+
         // Persist the commit index before the change is acted on: see the module's invariants.
-        let state = &mut self.raw.mut_store().state;
+        let state = self.state_mut();
         state.commit = state.commit.max(entry.index);
-        out.push(Effect::Write {
-            writes: vec![Write::State {
-                group: self.group,
-                state: state.clone(),
-            }],
-            sync: true,
-            number: None,
-        });
+        out.push(Effect::synced_write(vec![self.state_write()]));
     }
 
-    /// Replaces the configuration in raft-rs with `members`.
-    pub(super) fn set_members(&mut self, members: &ConfState) {
-        use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
-        let ConfState {
-            voters, learners, ..
-        } = members;
-        let now = self.raw.raft.prs().conf().to_conf_state();
-        let new = |nodes: &[NodeId],
-                   of: &[NodeId],
-                   kind: ConfChangeType|
-         -> Vec<(ConfChangeType, NodeId)> {
-            let new = nodes.iter().filter(|node| !of.contains(node));
-            new.map(|node| (kind, *node)).collect()
-        };
-        let mut changes = new(voters, &now.voters, AddNode);
-        changes.extend(new(learners, &now.learners, AddLearnerNode));
-        // Removals come last, because there must always be at least one voter.
-        changes.extend(new(
-            &[now.voters, now.learners].concat(),
-            &[&voters[..], learners].concat(),
-            RemoveNode,
-        ));
-        for (kind, node_id) in changes {
-            let mut change = ConfChange {
-                node_id,
-                ..ConfChange::default()
-            };
-            change.set_change_type(kind);
-            if let Err(error) = self.raw.apply_conf_change(&change) {
-                tracing::warn!(group = self.group, %error, "invalid membership");
+    /// Applies the membership change in the entry at `index` to the configuration of raft-rs. A
+    /// replica whose members are unknown or wrong first adopts those that the entry lists.
+    fn apply_change_to_raft(&mut self, decoded: &MembershipChange, index: u64) {
+        // A replica that learnt of a forced recovery late may have applied changes that the
+        // recovery had voided.
+        let previous = &decoded.previous_members;
+        let has_diverged = self.recovery_epoch() > 0
+            && (self.members != previous.voters || self.learners != previous.learners);
+        if !self.knows_members() || has_diverged {
+            self.set_members(previous);
+        }
+
+        if let Err(error) = self.raw_node.apply_conf_change(&decoded.change) {
+            tracing::warn!(group = self.group, index, %error, "an invalid membership change");
+        }
+    }
+
+    /// Whether `change` adds or promotes this replica, rather than an earlier one on the same node.
+    fn adds_this_replica(&self, change: &ConfChange) -> bool {
+        let adds_this_node =
+            change.node_id == self.node && change.get_change_type() != ConfChangeType::RemoveNode;
+        let epoch_min = self
+            .state()
+            .placement_epoch
+            .max(self.options.added_since_epoch);
+        let placement_epoch = change.id;
+        adds_this_node && placement_epoch > 0 && placement_epoch >= epoch_min
+    }
+
+    /// Replaces the configuration in raft-rs with `target`. [`GroupCore::members`] does not change
+    /// until [`GroupCore::refresh_members`] is called.
+    pub(super) fn set_members(&mut self, target: &ConfState) {
+        let current = self.raw_node.raft.prs().conf().to_conf_state();
+        for voter in &target.voters {
+            if !current.voters.contains(voter) {
+                self.change_configuration(ConfChangeType::AddNode, *voter);
             }
+        }
+        for learner in &target.learners {
+            if !current.learners.contains(learner) {
+                self.change_configuration(ConfChangeType::AddLearnerNode, *learner);
+            }
+        }
+
+        // Removals come last, because there must always be at least one voter.
+        for member in current.voters.iter().chain(&current.learners) {
+            if !target.voters.contains(member) && !target.learners.contains(member) {
+                self.change_configuration(ConfChangeType::RemoveNode, *member);
+            }
+        }
+    }
+
+    /// Makes one change to the configuration in raft-rs, without an entry in the log.
+    fn change_configuration(&mut self, kind: ConfChangeType, node: NodeId) {
+        let mut change = ConfChange {
+            node_id: node,
+            ..ConfChange::default()
+        };
+        change.set_change_type(kind);
+        if let Err(error) = self.raw_node.apply_conf_change(&change) {
+            tracing::warn!(group = self.group, %error, "invalid membership");
         }
     }
 
     /// Copies the current configuration from raft-rs, and steps down if this replica is no longer a
     /// voter.
     pub(super) fn refresh_members(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        let now = self.raw.raft.prs().conf().to_conf_state();
-        self.members = now.voters;
-        self.learners = now.learners;
-        self.durability_probe = None;
+        let configuration = self.raw_node.raft.prs().conf().to_conf_state();
+        self.members = configuration.voters;
         self.members.sort_unstable();
+        self.learners = configuration.learners;
         self.learners.sort_unstable();
-        let raft = &mut self.raw.raft;
+        self.durability_probe = None;
+
+        let raft = &mut self.raw_node.raft;
         if !raft.promotable() && raft.state != StateRole::Follower {
             // This replica is the leader or a candidate, but no longer a voter.
             self.was_removed_as_leader = raft.state == StateRole::Leader;
             let term = raft.term;
             raft.become_follower(term, raft::INVALID_ID);
         }
-        let is_gone = |leader: NodeId| leader != self.node && !self.members.contains(&leader);
-        if self.leader().is_some_and(is_gone) {
+
+        if let Some(leader) = self.leader()
+            && leader != self.node
+            && !self.members.contains(&leader)
+        {
             self.forget_leader();
         }
         out.push(Effect::Members);
@@ -434,89 +513,100 @@ impl<M: Machine> GroupCore<M> {
         &mut self,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
-        if !std::mem::take(&mut self.announces_step_down) {
+        if !self.must_announce_step_down {
             return Ok(());
         }
-        let log = &self.raw.raft.raft_log;
-        let mut message = Message {
-            from: self.node,
-            term: self.raw.raft.term + 1,
-            index: log.last_index(),
-            log_term: log.last_term(),
-            ..Message::default()
-        };
-        message.set_msg_type(MessageType::MsgRequestPreVote);
+        self.must_announce_step_down = false;
+
+        let log_end = self.log_end();
         for voter in self.members.clone() {
-            if voter != self.node {
-                self.send(
-                    Message {
-                        to: voter,
-                        ..message.clone()
-                    },
-                    out,
-                )?;
+            if voter == self.node {
+                continue;
             }
+            let request = Message {
+                msg_type: MessageType::MsgRequestPreVote as i32,
+                from: self.node,
+                to: voter,
+                term: self.raw_node.raft.term + 1,
+                index: log_end.index,
+                log_term: log_end.term,
+                ..Message::default()
+            };
+            self.send(request, out)?;
         }
         Ok(())
     }
 
     /// Whether the candidate's log is at least as up to date as that of an earlier, removed replica
     /// on this node.
-    pub(super) fn may_vote_for(&self, candidate: &Message) -> bool {
-        let state = &self.raw.store().state;
-        (candidate.log_term, candidate.index) >= (state.promised_term, state.promised_index)
+    pub(super) fn may_vote_for(&self, vote_request: &Message) -> bool {
+        LogEnd::of_candidate(vote_request) >= LogEnd::promised_by(self.state())
     }
 
     /// Returns the writes that replace this removed replica with a tombstone. The replica must not
     /// be used afterwards.
     pub fn retire(&self) -> Vec<Write> {
-        let log = &self.raw.raft.raft_log;
-        tombstone(
-            self.group,
-            &self.raw.store().state,
-            log.last_index(),
-            log.last_term(),
-        )
+        tombstone_writes(self.group, self.state(), self.log_end())
     }
 }
 
-/// Decodes a membership change and the previous members. `None` if the entry is not a valid change.
-fn decode(entry_type: i32, data: &[u8]) -> Option<(ConfChange, ConfState)> {
+/// Decodes the data of a membership change. Returns `None` if the entry is not a valid change.
+fn decode_change(entry_type: i32, data: &[u8]) -> Option<MembershipChange> {
     if entry_type != EntryType::EntryConfChange as i32 {
         return None;
     }
     let change = ConfChange::decode(data).ok()?;
     // The accessor of raft-rs panics on an unknown change type.
     ConfChangeType::from_i32(change.change_type)?;
-    let before = decode_members(&change.context)?;
-    (change.node_id != 0).then_some((change, before))
+    if change.node_id == raft::INVALID_ID {
+        return None;
+    }
+
+    let previous_members = decode_members(&change.context)?;
+    Some(MembershipChange {
+        change,
+        previous_members,
+    })
 }
 
 /// The voters once `entry` is applied. `None` if it is no membership change, or one that the forced
 /// recovery with `recovery_epoch` has voided.
 pub(super) fn voters_after(entry: &LogEntry, recovery_epoch: u64) -> Option<Vec<NodeId>> {
-    let (change, ConfState { mut voters, .. }) = decode(entry.kind.into(), &entry.data)?;
+    let decoded = decode_change(entry.kind.into(), &entry.data)?;
+    let change = decoded.change;
+    if change.id < recovery_epoch {
+        return None;
+    }
+
+    let mut voters = decoded.previous_members.voters;
     voters.retain(|voter| *voter != change.node_id);
-    voters.extend((change.get_change_type() == ConfChangeType::AddNode).then_some(change.node_id));
-    (change.id >= recovery_epoch).then_some(voters)
+    if change.get_change_type() == ConfChangeType::AddNode {
+        voters.push(change.node_id);
+    }
+    Some(voters)
 }
 
-/// Decodes the member list in an entry. `None` if it is invalid.
+/// Decodes the member list in an entry. Returns `None` if it is invalid.
 pub(super) fn decode_members(bytes: &[u8]) -> Option<ConfState> {
     let members = ConfState::decode(bytes).ok()?;
-    let count = members.voters.len() + members.learners.len();
-    let named = || members.voters.iter().chain(&members.learners);
-    (count <= MEMBERS_MAX && named().all(|node| *node != 0)).then_some(members)
+    let member_count = members.voters.len() + members.learners.len();
+    let has_invalid_id =
+        members.voters.contains(&raft::INVALID_ID) || members.learners.contains(&raft::INVALID_ID);
+    if member_count > MEMBERS_MAX || has_invalid_id {
+        return None;
+    }
+    Some(members)
 }
 
-/// The writes that replace all data of a removed replica with its tombstone.
-fn tombstone(group: GroupId, state: &ReplicaState, last_index: u64, last_term: u64) -> Vec<Write> {
-    let ended = (last_term, last_index).max((state.promised_term, state.promised_index));
+/// Returns the writes that replace all data of a removed replica with its tombstone. The replica
+/// has this `state`, and its log ends at `log_end`.
+fn tombstone_writes(group: GroupId, state: &ReplicaState, log_end: LogEnd) -> Vec<Write> {
+    let promised_end = log_end.max(LogEnd::promised_by(state));
     let state = ReplicaState {
         term: state.term,
         vote: state.vote,
-        promised_term: ended.0,
-        promised_index: ended.1,
+        promised_term: promised_end.term,
+        promised_index: promised_end.index,
         removed: true,
         recovery_epoch: state.recovery_epoch,
         // After log loss the stored Raft state may be incomplete, so a later replica inherits the
@@ -527,8 +617,8 @@ fn tombstone(group: GroupId, state: &ReplicaState, last_index: u64, last_term: u
     vec![Write::DropGroup { group }, Write::State { group, state }]
 }
 
-/// Returns the writes that replace the stopped replica of `group` with a tombstone. Empty if there
-/// is no replica, or it is retired already.
+/// Returns the writes that replace the stopped replica of `group` with a tombstone. Returns none if
+/// there is no replica, or if it is retired already.
 pub(super) fn retire(
     store: &dyn LogStore,
     group: GroupId,
@@ -536,11 +626,7 @@ pub(super) fn retire(
     let Some(state) = store.state(group)?.filter(|state| !state.removed) else {
         return Ok(Vec::new());
     };
-    let index = storage::stored_last(store, group, &state)?;
-    Ok(tombstone(
-        group,
-        &state,
-        index,
-        terms::at(&state.terms, index),
-    ))
+    let last_index = storage::stored_last(store, group, &state)?;
+    let log_end = LogEnd::new(&state.terms, last_index);
+    Ok(tombstone_writes(group, &state, log_end))
 }

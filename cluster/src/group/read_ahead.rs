@@ -22,42 +22,64 @@ use crate::log::{Error, LogEntry};
 /// A first read takes the wanted entry and the next one, whose use shows that the reader is
 /// sequential.
 const FIRST_ENTRIES: usize = 2;
-/// One read fills one part in this many of the cache. A reader needs two parts: the one that it
-/// uses, and the next.
-const READ_PART: usize = 8;
+
+/// One read is limited to the size of the cache divided by this number. A sequential reader needs
+/// room for two reads: the one that it uses, and the next.
+const READS_PER_CACHE: usize = 8;
+
 /// A read for an append may take this many bytes however small the cache is. With one small entry
 /// for each read, followers would catch up more slowly than the log grows.
 const APPEND_BYTES_MIN: usize = 32 << 10;
+
 /// The number of entries of a read for an append: only their size limits it.
 const APPEND_ENTRIES: usize = usize::MAX;
-/// The limit for cached reads, which a lookup searches one by one, and for wanted ones, which
-/// [`ReadAhead::start`] does.
+
+/// The limit for the number of cached reads, and for the number of wanted ones. Both lists are
+/// searched linearly.
 const READS_MAX: usize = 256;
 
-/// One replica's reads.
+/// One replica's reads: those that are wanted, the one that is running, and the cached results.
 #[derive(Default)]
 pub(super) struct ReadAhead {
-    /// By its first index, each wanted read's place in line and its number of entries.
-    wanted: BTreeMap<u64, (u64, usize)>,
-    places: u64,
+    /// The reads that have not started, by the index of their first entry.
+    wanted: BTreeMap<u64, WantedRead>,
+    /// The sequence number of the read that was wanted last.
+    last_sequence: u64,
     running: Option<Read>,
-    /// The results, oldest first.
-    parts: VecDeque<Part>,
+    /// The results of finished reads, oldest first.
+    results: VecDeque<ReadResult>,
+    /// The size of `results`.
     bytes: usize,
-    /// The first index of the latest read if that entry was not found, with the error if there was
-    /// one.
-    failed: Option<(u64, Option<Error>)>,
+    /// Set if the latest read has not returned the entry that it was for.
+    failure: Option<ReadFailure>,
 }
 
-struct Part {
-    /// Ascending, and not empty.
+/// A read that waits for its turn.
+#[derive(Clone, Copy)]
+struct WantedRead {
+    /// Reads start in the order of this number.
+    sequence: u64,
+    entries_max: usize,
+}
+
+/// The entries that one read has returned.
+struct ReadResult {
+    /// The entries by ascending index. There is at least one.
     entries: Vec<LogEntry>,
     bytes: usize,
-    /// Whether the entries behind these have yet to be requested.
-    continues: bool,
+    /// Whether the entries after these are to be requested once a reader proves to be sequential.
+    may_read_on: bool,
 }
 
-impl Part {
+/// A read that has not returned the entry that it was for.
+struct ReadFailure {
+    index: u64,
+    /// The store's error. `None` if the entry is simply not stored.
+    error: Option<Error>,
+}
+
+impl ReadResult {
+    /// Where the entry with this log index is in `entries`.
     fn position(&self, index: u64) -> Option<usize> {
         self.entries
             .binary_search_by_key(&index, |entry| entry.index)
@@ -66,74 +88,102 @@ impl Part {
 }
 
 impl ReadAhead {
-    /// Whether [`ReadAhead::get`] is ready for this index.
+    /// Whether a finished read has a result for this index, so that [`ReadAhead::get`] is ready.
     pub(super) fn has(&self, index: u64) -> bool {
-        self.failed
+        if self
+            .failure
             .as_ref()
-            .is_some_and(|(failed, _)| *failed == index)
-            || self
-                .parts
-                .iter()
-                .rev()
-                .any(|part| part.position(index).is_some())
+            .is_some_and(|failure| failure.index == index)
+        {
+            return true;
+        }
+        let mut newest_first = self.results.iter().rev();
+        newest_first.any(|result| result.position(index).is_some())
     }
 
-    /// What the store has returned for this index. An error is returned once, because it may pass.
+    /// Returns what the store has returned for this index, or `Pending` if no read has covered it.
+    /// An error is returned only once, because the next read may succeed.
     pub(super) fn get(&mut self, index: u64) -> Poll<Result<Option<LogEntry>, Error>> {
-        if let Some((at, part)) = self
-            .parts
-            .iter_mut()
-            .rev()
-            .find_map(|part| Some((part.position(index)?, part)))
-        {
-            let entry = part.entries[at].clone();
-            let len = part.entries.len();
-            if (at > 0 || len == 1) && std::mem::take(&mut part.continues) {
-                let next = part.entries[len - 1].index + 1;
-                self.want_entries(next, 2 * len);
-            }
+        if let Some(entry) = self.use_cached_entry(index) {
             return Poll::Ready(Ok(Some(entry)));
         }
-        match self
-            .failed
-            .take_if(|(failed, error)| *failed == index && error.is_some())
-        {
-            Some((_, Some(error))) => Poll::Ready(Err(error)),
-            _ if self.failed == Some((index, None)) => Poll::Ready(Ok(None)),
-            _ => Poll::Pending,
+
+        let Some(failure) = &mut self.failure else {
+            return Poll::Pending;
+        };
+        if failure.index != index {
+            return Poll::Pending;
+        }
+        match failure.error.take() {
+            Some(error) => {
+                self.failure = None;
+                Poll::Ready(Err(error))
+            }
+            None => Poll::Ready(Ok(None)),
         }
     }
 
-    /// Asks for an entry. If too many are wanted, the caller gets its place when it asks again.
+    /// Returns the cached entry with this index. If its use shows that the reader is sequential,
+    /// requests twice as many entries after those of the same read.
+    fn use_cached_entry(&mut self, index: u64) -> Option<LogEntry> {
+        let mut newest_first = self.results.iter_mut().rev();
+        let (position, result) =
+            newest_first.find_map(|result| Some((result.position(index)?, result)))?;
+        let entry = result.entries[position].clone();
+
+        // The first entry was asked for, so only the use of a later one is a sign. A read that had
+        // room for just one entry gets the benefit of the doubt.
+        let entry_count = result.entries.len();
+        let is_sequential = position > 0 || entry_count == 1;
+        if is_sequential && result.may_read_on {
+            result.may_read_on = false;
+            let next_index = result.entries[entry_count - 1].index + 1;
+            self.want_entries(next_index, 2 * entry_count);
+        }
+        Some(entry)
+    }
+
+    /// Requests a read of the entry at `index`. The request is dropped if too many reads are
+    /// wanted; the caller repeats it after the next read has finished.
     pub(super) fn want(&mut self, index: u64) {
         self.want_entries(index, FIRST_ENTRIES);
     }
 
-    /// Makes the read that is wanted for this entry take those behind it too, for an append to a
-    /// follower.
+    /// Extends the wanted read of the entry at `index` to as many entries as fit, for an append to
+    /// a follower.
     pub(super) fn extend_for_append(&mut self, index: u64) {
-        self.wanted
-            .entry(index)
-            .and_modify(|(_, entries)| *entries = APPEND_ENTRIES);
+        if let Some(read) = self.wanted.get_mut(&index) {
+            read.entries_max = APPEND_ENTRIES;
+        }
     }
 
-    fn want_entries(&mut self, first: u64, entries: usize) {
-        if self.wanted.len() < READS_MAX && !self.is_wanted(first) {
-            self.places += 1;
-            self.wanted.insert(first, (self.places, entries));
+    /// Queues a read of up to `entries_max` entries from `first_index` on, unless that read is
+    /// wanted already or the queue is full.
+    fn want_entries(&mut self, first_index: u64, entries_max: usize) {
+        if self.wanted.len() >= READS_MAX || self.is_wanted(first_index) {
+            return;
         }
+        self.last_sequence += 1;
+        let read = WantedRead {
+            sequence: self.last_sequence,
+            entries_max,
+        };
+        self.wanted.insert(first_index, read);
     }
 
     /// Whether a read that begins with this index waits or runs.
     pub(super) fn is_wanted(&self, index: u64) -> bool {
-        self.wanted.contains_key(&index)
-            || self
-                .running
-                .as_ref()
-                .is_some_and(|read| read.indexes.start == index)
+        let is_running = self
+            .running
+            .as_ref()
+            .is_some_and(|read| read.indexes.start == index);
+        is_running || self.wanted.contains_key(&index)
     }
 
-    /// The next read, unless one is running. The entries from `end` on are in memory anyway.
+    /// Starts the read that has waited longest, and returns it for the reader threads. Returns
+    /// `None` if a read is running, or none is needed.
+    ///
+    /// The entries from the index `end` on are in memory anyway, and are not read.
     pub(super) fn start(
         &mut self,
         group: GroupId,
@@ -141,65 +191,94 @@ impl ReadAhead {
         end: u64,
         cache_bytes_max: impl FnOnce() -> usize,
     ) -> Option<Read> {
-        while self.running.is_none() {
-            let (&first, &(_, entries_max)) =
-                self.wanted.iter().min_by_key(|(_, (place, _))| *place)?;
-            self.wanted.remove(&first);
-            if first < end && !self.has(first) {
-                let bytes_min = if entries_max == APPEND_ENTRIES {
-                    APPEND_BYTES_MIN
-                } else {
-                    0
-                };
-                let indexes = first..end;
-                let bytes_max = bytes_min.max(cache_bytes_max() / READ_PART);
-                self.running = Some(Read {
-                    group,
-                    generation,
-                    indexes,
-                    entries_max,
-                    bytes_max,
-                    result: Arc::default(),
-                });
-                return self.running.clone();
+        if self.running.is_some() {
+            return None;
+        }
+        let (first_index, wanted) = self.pop_needed_read(end)?;
+
+        let mut bytes_max = cache_bytes_max() / READS_PER_CACHE;
+        if wanted.entries_max == APPEND_ENTRIES {
+            bytes_max = bytes_max.max(APPEND_BYTES_MIN);
+        }
+        self.running = Some(Read {
+            group,
+            generation,
+            indexes: first_index..end,
+            entries_max: wanted.entries_max,
+            bytes_max,
+            result: Arc::default(),
+        });
+        self.running.clone()
+    }
+
+    /// Takes the oldest wanted read out of the queue, with its first index. Drops the reads whose
+    /// first entry has been read meanwhile, or lies at or after `end`.
+    fn pop_needed_read(&mut self, end: u64) -> Option<(u64, WantedRead)> {
+        loop {
+            let (&first_index, &read) = self.wanted.iter().min_by_key(|(_, read)| read.sequence)?;
+            self.wanted.remove(&first_index);
+            if first_index < end && !self.has(first_index) {
+                return Some((first_index, read));
             }
         }
-        None
     }
 
     /// Caches the result of the running read, if that is done. Returns the number of its entries.
     pub(super) fn finish(&mut self, cache_bytes_max: usize) -> usize {
-        let Some(read) = &self.running else { return 0 };
-        let (first, Some(result)) = (read.indexes.start, read.result.get().cloned()) else {
+        let Some(read) = &self.running else {
             return 0;
         };
-        let error = result.as_ref().err().cloned();
-        let entries = result.unwrap_or_default();
-        self.running = None;
-        self.failed = entries
-            .first()
-            .is_none_or(|entry| entry.index != first)
-            .then_some((first, error));
-        if entries.is_empty() {
+        let Some(result) = read.result.get().cloned() else {
             return 0;
+        };
+        let index = read.indexes.start;
+        self.running = None;
+
+        let entries = match result {
+            Ok(entries) => entries,
+            Err(error) => {
+                let error = Some(error);
+                self.failure = Some(ReadFailure { index, error });
+                return 0;
+            }
+        };
+
+        let has_wanted_entry = entries.first().is_some_and(|entry| entry.index == index);
+        self.failure = if has_wanted_entry {
+            None
+        } else {
+            Some(ReadFailure { index, error: None })
+        };
+
+        let entry_count = entries.len();
+        if entry_count > 0 {
+            self.cache_result(entries, cache_bytes_max);
         }
+        entry_count
+    }
+
+    /// Adds the entries of one read to the cache, and evicts the oldest results to make room. The
+    /// new result stays even if it alone exceeds the limit.
+    fn cache_result(&mut self, entries: Vec<LogEntry>, cache_bytes_max: usize) {
         let bytes = entries
             .iter()
             .map(|entry| size_of::<LogEntry>() + entry.data.len())
             .sum();
         self.bytes += bytes;
-        while (self.bytes > cache_bytes_max || self.parts.len() >= READS_MAX)
-            && let Some(oldest) = self.parts.pop_front()
-        {
+
+        while self.bytes > cache_bytes_max || self.results.len() >= READS_MAX {
+            let Some(oldest) = self.results.pop_front() else {
+                break;
+            };
             self.bytes -= oldest.bytes;
         }
-        let len = entries.len();
-        self.parts.push_back(Part {
+
+        // Reading on is useless if the next result would evict this one.
+        self.results.push_back(ReadResult {
             entries,
             bytes,
-            continues: bytes <= cache_bytes_max / 2,
+            may_read_on: bytes <= cache_bytes_max / 2,
         });
-        len
     }
 
     /// The size of the cached entries, in bytes.
@@ -207,13 +286,16 @@ impl ReadAhead {
         self.bytes
     }
 
-    /// Empties the cache. The wanted and running reads go on.
+    /// Whether a read is wanted or running.
     pub(super) fn is_reading(&self) -> bool {
         self.running.is_some() || !self.wanted.is_empty()
     }
 
+    /// Empties the cache. The wanted and running reads go on.
     pub(super) fn release_memory(&mut self) {
-        (self.parts, self.bytes, self.failed) = Default::default();
+        self.results = VecDeque::new();
+        self.bytes = 0;
+        self.failure = None;
     }
 }
 
@@ -257,7 +339,7 @@ mod tests {
         while let Some(read) = ahead.start(1, 0, END, || cache) {
             read.perform(store, || true);
             entries += ahead.finish(cache);
-            assert!(ahead.bytes() <= cache || ahead.parts.len() == 1);
+            assert!(ahead.bytes() <= cache || ahead.results.len() == 1);
         }
         entries
     }

@@ -1,408 +1,557 @@
 //! Turns each `Ready` of raft-rs into effects: messages, writes, and the effects of applying
 //! committed entries.
+//!
+//! Writes are asynchronous. A `Ready` with something to write is *in flight* until the writer
+//! reports its number. The messages that promise its content, such as votes and acknowledgements,
+//! are held back until then.
+
+use std::ops::Range;
 
 use bytes::Bytes;
-use raft::eraftpb::{Entry, EntryType, Message, MessageType};
-use raft::{Progress, StateRole};
+use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType};
 
 use super::codec::{self, EntryId};
+use super::entry::{self, INTERNAL_VERSION};
 use super::storage::Retention;
-use super::{
-    Content, ENTRY_OVERHEAD, Effect, Error, GroupCore, check_version, log_loss, repair, salvage,
-    terms,
-};
-use crate::log::Write;
+use super::{Content, Effect, Error, GroupCore, check_version, repair, salvage, terms};
+use crate::NodeId;
+use crate::log::{LogEntry, Write};
 use crate::machine::{Machine, Meta};
+
+/// About how many bytes the store needs for an entry besides its data.
+const ENTRY_OVERHEAD: u64 = 32;
+
+/// A `Ready` whose writes are not persisted yet.
+pub(super) struct WriteInFlight {
+    /// The number of the `Ready`, which the writer reports back.
+    pub(super) number: u64,
+    /// The index of the last entry that is written; `None` if the write has no entries.
+    pub(super) last_index: Option<u64>,
+}
+
+/// Raft messages that must not be sent before a write is persisted.
+pub(super) struct WaitingMessages {
+    /// The messages wait for all writes up to this number.
+    write_number: u64,
+    messages: Vec<Message>,
+}
 
 impl<M: Machine> GroupCore<M> {
     /// Moves all pending effects into `out`. The entries that the machine's effects refer to stay
     /// readable until the next poll.
+    ///
+    /// # Errors
+    /// Fails if the store has an error that this replica cannot repair, if the log has lost
+    /// acknowledged entries, or if an entry or a snapshot cannot be applied. All errors are fatal.
     pub fn poll(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
-        if let Some(error) = self.failed.take() {
+        if let Some(error) = self.fatal_error.take() {
             return Err(error);
         }
         self.poll_forced_recovery(out);
         self.poll_log_loss(out);
         self.poll_repair(out)?;
+
         if !self.is_repairing() {
             match self.poll_raft(out) {
+                Ok(()) => {}
                 Err(Error::Log(error)) if error.repairable_by().is_some() => {
-                    self.begin_repair(&error, out)?
+                    self.begin_repair(&error, out)?;
                 }
-                polled => polled?,
+                Err(error) => return Err(error),
             }
         }
+
+        self.drop_ignored_snapshot(out);
+        self.update_role();
         self.report_role(out);
         Ok(())
     }
 
+    /// Handles all `Ready`s of raft-rs, and does the upkeep of the log around them.
     fn poll_raft(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
-        let leads = self.raw.raft.state == StateRole::Leader;
         assert!(
-            !(leads && self.may_have_lost_log()),
+            !(self.is_raft_leader() && self.may_have_lost_log()),
             "a replica that may have lost its log does not lead"
         );
-        self.raw.store().check()?;
+        self.raw_node.store().check_reads()?;
         self.send_confirmations(out)?;
         self.poll_reclaim(out);
         self.remove_spare_entries(out);
+
         self.may_remove_freed = true;
-        while self.raw.has_ready() {
-            self.ready(out)?;
+        while self.raw_node.has_ready() {
+            self.handle_ready(out)?;
         }
+
+        // An entry that was just applied may have ended the log-loss state.
         self.poll_log_loss(out);
-        self.send_after_write(out)?;
+        self.send_persisted_messages(out)?;
         self.announce_step_down(out)?;
         self.store_commit_without_majority(out);
         self.store_wanted_snapshot(out);
         self.claim_spare_entries();
-        self.raw.mut_store().release_payloads();
+        self.raw_node.mut_store().release_payloads();
+
         // The owner reads the entries that the machine's effects refer to, and then polls again.
-        if !out
+        let has_machine_effects = out
             .iter()
-            .any(|effect| matches!(effect, Effect::Machine(_)))
-        {
-            self.raw.mut_store().enforce_total(self.applied);
+            .any(|effect| matches!(effect, Effect::Machine(_)));
+        if !has_machine_effects {
+            self.raw_node
+                .mut_store()
+                .evict_if_caches_are_full(self.applied);
         }
-        self.check_passed_over(self.applied)?;
-        Ok(self.raw.store().check()?)
+
+        self.check_deferred_entries(self.applied)?;
+        self.raw_node.store().check_reads()?;
+        Ok(())
     }
 
-    /// Without a majority, no leader would tell a restarted replica what is committed, and
-    /// operators would see none of it.
+    /// Stores the commit index if a majority of the voters is down. No leader would then tell a
+    /// restarted replica what is committed, and operators would see none of it.
     fn store_commit_without_majority(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        if !self.unreachable.is_empty() && !self.reaches_majority() && !self.may_have_lost_log() {
-            out.extend(self.store_commit().map(|write| Effect::Write {
-                writes: vec![write],
-                sync: true,
-                number: None,
-            }));
+        if self.unreachable.is_empty() || self.reaches_majority() || self.may_have_lost_log() {
+            return;
+        }
+        if let Some(write) = self.take_commit_write() {
+            out.push(Effect::synced_write(vec![write]));
         }
     }
 
-    fn ready(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
-        let mut ready = self.raw.ready();
-        self.raw.store().check()?;
+    /// Handles one `Ready` in the order that raft-rs requires: sends what need not wait, writes the
+    /// snapshot, the vote and the entries, and applies what is committed.
+    fn handle_ready(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
+        let mut ready = self.raw_node.ready();
+        self.raw_node.store().check_reads()?;
         let number = ready.number();
+
+        // These are a leader's messages, which may leave before its own write.
         for message in ready.take_messages() {
             self.send(message, out)?;
         }
 
         let mut writes = Vec::new();
-        let mut sync = false;
-        let mut last_entry = None;
         if !ready.snapshot().is_empty() {
-            let snapshot = ready.snapshot().clone();
-            self.install(&snapshot, &mut writes)?;
+            self.install_snapshot(ready.snapshot(), &mut writes)?;
             self.refresh_members(out);
             out.push(Effect::Restored);
-            sync = true;
         }
         if let Some(hard_state) = ready.hs() {
-            let state = &mut self.raw.mut_store().state;
-            assert!(
-                hard_state.term >= state.term,
-                "a replica's term never decreases"
-            );
-            let may_vote = hard_state.term > state.term || state.vote == raft::INVALID_ID;
-            assert!(
-                may_vote || hard_state.vote == state.vote,
-                "a replica votes once in a term"
-            );
-            let vote_changed = state.term != hard_state.term || state.vote != hard_state.vote;
-            state.term = hard_state.term;
-            state.vote = hard_state.vote;
-            self.has_unstored_commit |= hard_state.commit > state.commit;
-            state.commit = hard_state.commit;
-            // The commit index alone is not worth a write: a restarted group learns it from its
-            // leader.
-            if vote_changed {
-                writes.push(Write::State {
-                    group: self.group,
-                    state: state.clone(),
-                });
-                sync = true;
-            }
+            self.store_hard_state(hard_state, &mut writes);
         }
-        let entries = self.raw.mut_store().attach_payloads(ready.take_entries());
-        if let Some(last) = entries.last() {
-            assert!(
-                entries[0].index > self.applied,
-                "an applied entry is never replaced"
-            );
-            last_entry = Some(last.index);
-            let view = self.raw.mut_store();
-            let mut begins_term = false;
-            let mut changes_members = false;
-            for entry in &entries {
-                begins_term |= terms::end_with(&mut view.state.terms, entry.index, entry.term);
-                changes_members |= i32::from(entry.kind) != EntryType::EntryNormal as i32;
-            }
-            self.appends_in_term = if begins_term {
-                0
-            } else {
-                self.appends_in_term + 1
-            };
-            let repeats_terms = salvage::repeats_terms(self.appends_in_term);
-            // A membership change is stored with the commit index: see `members.rs`.
-            if begins_term || repeats_terms || changes_members {
-                writes.push(Write::State {
-                    group: self.group,
-                    state: view.state.clone(),
-                });
-            }
-            let stored_last = view.append(&entries);
-            let generation = view.state.generation;
-            writes.push(Write::Append {
-                group: self.group,
-                generation,
-                entries,
-                stored_last,
-            });
-            sync = true;
+        let entries = self
+            .raw_node
+            .mut_store()
+            .attach_payloads(ready.take_entries());
+        let last_index = entries.last().map(|entry| entry.index);
+        if !entries.is_empty() {
+            self.store_entries(entries, &mut writes);
         }
-        let mut persisted_messages = ready.take_persisted_messages();
+
+        let mut responses = ready.take_persisted_messages();
         if self.is_sick(self.node) {
             // The disk may hang for days. One waiting answer to a heartbeat says all that the later
             // ones would.
-            persisted_messages.retain(|message| !self.repeats_waiting_heartbeat_response(message));
+            responses.retain(|message| !self.repeats_waiting_heartbeat_response(message));
         }
-        let committed = ready.take_committed_entries();
-        self.raw.advance_append_async(ready);
+        let committed_entries = ready.take_committed_entries();
+        self.raw_node.advance_append_async(ready);
 
-        let acknowledges =
+        if writes.is_empty() {
+            self.finish_ready_without_writes(number, responses);
+        } else {
+            let write = WriteInFlight { number, last_index };
+            self.submit_ready(write, writes, responses, out)?;
+        }
+        self.apply_committed(committed_entries, out)
+    }
+
+    /// Copies the term, the vote and the commit index into the replica state. Adds a write if the
+    /// term or the vote has changed.
+    fn store_hard_state(&mut self, hard_state: &HardState, writes: &mut Vec<Write>) {
+        let state = &mut self.raw_node.mut_store().state;
+        assert!(
+            hard_state.term >= state.term,
+            "a replica's term never decreases"
+        );
+        let may_vote = hard_state.term > state.term || state.vote == raft::INVALID_ID;
+        assert!(
+            may_vote || hard_state.vote == state.vote,
+            "a replica votes once in a term"
+        );
+
+        // The commit index alone is not worth a write: a restarted group learns it from its leader.
+        let needs_write = state.term != hard_state.term || state.vote != hard_state.vote;
+        if hard_state.commit > state.commit {
+            self.has_unstored_commit = true;
+        }
+        state.term = hard_state.term;
+        state.vote = hard_state.vote;
+        state.commit = hard_state.commit;
+        if needs_write {
+            writes.push(self.state_write());
+        }
+    }
+
+    /// Appends `entries`, of which there must be at least one, to the log in memory. Adds the
+    /// writes that store them.
+    fn store_entries(&mut self, entries: Vec<LogEntry>, writes: &mut Vec<Write>) {
+        assert!(
+            entries[0].index > self.applied,
+            "an applied entry is never replaced"
+        );
+
+        let mut begins_term = false;
+        for entry in &entries {
+            let has_changed = terms::end_with(&mut self.state_mut().terms, entry.index, entry.term);
+            if has_changed {
+                begins_term = true;
+            }
+        }
+        if begins_term {
+            self.appends_in_term = 0;
+        } else {
+            self.appends_in_term += 1;
+        }
+
+        // The state has the terms, and also the commit index, with which a membership change must
+        // be stored: see the invariants in `members.rs`.
+        let changes_members = !entries.iter().all(entry::is_normal);
+        if begins_term || salvage::must_repeat_terms(self.appends_in_term) || changes_members {
+            writes.push(self.state_write());
+        }
+
+        let stored_last = self.raw_node.mut_store().append(&entries);
+        writes.push(Write::Append {
+            group: self.group,
+            generation: self.state().generation,
+            entries,
+            stored_last,
+        });
+    }
+
+    /// Emits the `writes` of a `Ready`, and arranges for its `responses` to be sent once they are
+    /// synced.
+    fn submit_ready(
+        &mut self,
+        write: WriteInFlight,
+        writes: Vec<Write>,
+        responses: Vec<Message>,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) -> Result<(), Error> {
+        let number = write.number;
+        assert!(
+            self.writes_in_flight
+                .back()
+                .is_none_or(|previous| previous.number < number),
+            "writes are submitted in the order of their numbers"
+        );
+
+        // The writer's thread can send plain acknowledgements itself. They must not overtake
+        // waiting messages, and those of a replica with log loss are limited when they are sent.
+        let is_acknowledgement =
             |message: &Message| message.get_msg_type() == MessageType::MsgAppendResponse;
-        if !writes.is_empty()
-            && self.messages_after_write.is_empty()
+        let can_writer_respond = self.messages_after_write.is_empty()
             && !self.may_have_lost_log()
-            && persisted_messages.iter().all(acknowledges)
-        {
-            for message in persisted_messages {
-                let to = message.to;
-                let view = self.raw.mut_store();
-                let recovery_epoch = view.state.recovery_epoch;
-                let message =
-                    codec::encode(&message, recovery_epoch, |entry_id| view.payload(entry_id))?;
+            && responses.iter().all(is_acknowledgement);
+        if can_writer_respond {
+            for response in responses {
+                let to = response.to;
+                let message = self.encode_message(&response)?;
                 out.push(Effect::SendStored { to, message });
             }
-        } else if !persisted_messages.is_empty() {
-            self.messages_after_write
-                .push_back((number, persisted_messages));
-        }
-        if writes.is_empty() && self.writes_in_flight.is_empty() {
-            self.raw.on_persist_ready(number);
         } else {
-            let wait = !writes.is_empty();
-            self.writes_in_flight.push_back((number, last_entry));
-            if wait {
-                out.push(Effect::Write {
-                    writes,
-                    sync,
-                    number: Some(number),
-                });
-            } else if let Some((written, _)) = self.writes_in_flight.iter().rev().nth(1).copied() {
-                // This `Ready` has nothing to write, so it counts as persisted once the previous
-                // write is.
-                self.writes_in_flight.pop_back();
-                self.retag(number, written);
-            }
+            self.hold_messages(number, responses);
         }
 
-        if let Some(last) = committed.last() {
-            let applied = last.index;
-            assert!(
-                applied <= self.raw.raft.raft_log.committed,
-                "only committed entries are applied"
-            );
-            self.apply(committed, out)?;
-            self.raw.advance_apply_to(applied);
-            self.compact(out);
-            let retention = match self.raw.raft.state {
-                StateRole::Leader => Retention::Full,
-                _ => Retention::Small,
-            };
-            self.raw.mut_store().evict(applied, retention);
-        }
+        self.writes_in_flight.push_back(write);
+        out.push(Effect::Write {
+            writes,
+            sync: true,
+            number: Some(number),
+        });
         Ok(())
     }
 
-    fn repeats_waiting_heartbeat_response(&self, message: &Message) -> bool {
-        let mut waiting = self
-            .messages_after_write
-            .iter()
-            .flat_map(|(_, messages)| messages);
-        message.get_msg_type() == MessageType::MsgHeartbeatResponse
-            && waiting.any(|other| other.msg_type == message.msg_type && other.term == message.term)
-    }
-
-    /// Makes the messages that wait for write `number` wait for write `written` instead.
-    fn retag(&mut self, number: u64, written: u64) {
-        if let Some((waiting_for, _)) = self.messages_after_write.back_mut()
-            && *waiting_for == number
-        {
-            *waiting_for = written;
+    /// Finishes the `Ready` with this `number`, which has nothing to write. It counts as persisted
+    /// once all earlier writes are, and its `responses` wait for those.
+    fn finish_ready_without_writes(&mut self, number: u64, responses: Vec<Message>) {
+        if let Some(last_write) = self.writes_in_flight.back() {
+            self.hold_messages(last_write.number, responses);
+        } else {
+            self.hold_messages(number, responses);
+            self.raw_node.on_persist_ready(number);
         }
     }
 
-    fn send_after_write(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
-        let unwritten = self.writes_in_flight.front().map(|(number, _)| *number);
-        while let Some((number, _)) = self.messages_after_write.front() {
-            if unwritten.is_some_and(|unwritten| *number >= unwritten) {
+    /// Holds `messages` back until no write up to `write_number` is in flight.
+    fn hold_messages(&mut self, write_number: u64, messages: Vec<Message>) {
+        if !messages.is_empty() {
+            self.messages_after_write.push_back(WaitingMessages {
+                write_number,
+                messages,
+            });
+        }
+    }
+
+    /// Whether `message` answers a heartbeat, and such an answer of the same term is held back
+    /// already.
+    fn repeats_waiting_heartbeat_response(&self, message: &Message) -> bool {
+        if message.get_msg_type() != MessageType::MsgHeartbeatResponse {
+            return false;
+        }
+        self.messages_after_write
+            .iter()
+            .flat_map(|waiting| &waiting.messages)
+            .any(|other| other.msg_type == message.msg_type && other.term == message.term)
+    }
+
+    /// Sends the messages that were held back for writes that are now persisted.
+    fn send_persisted_messages(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
+        let first_in_flight = self.writes_in_flight.front().map(|write| write.number);
+        while let Some(waiting) = self.messages_after_write.front_mut() {
+            if first_in_flight.is_some_and(|number| number <= waiting.write_number) {
                 break;
             }
-            if let Some((_, messages)) = self.messages_after_write.pop_front() {
-                for message in messages {
-                    self.send(message, out)?;
-                }
+            let messages = std::mem::take(&mut waiting.messages);
+            self.messages_after_write.pop_front();
+            for message in messages {
+                self.send(message, out)?;
             }
         }
         Ok(())
     }
 
+    /// Emits the effect that sends a Raft message. An append for an unreachable peer is dropped.
+    ///
+    /// Raft uses the field `reject_hint` only in responses, so a leader's appends, heartbeats and
+    /// snapshots each carry another number in it.
     pub(super) fn send(
         &mut self,
         mut message: Message,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
-        let to = message.to;
         if self.may_have_lost_log() {
             self.limit_response(&mut message);
         }
-        if message.get_msg_type() == MessageType::MsgAppend {
-            if self.unreachable.contains(&to) {
-                return Ok(());
+
+        let to = message.to;
+        match message.get_msg_type() {
+            MessageType::MsgAppend if self.is_down(to) => return Ok(()),
+            MessageType::MsgAppend => message.reject_hint = self.log_needed_by_any_member(),
+            MessageType::MsgHeartbeat => message.reject_hint = self.index_held_by_all_members(),
+            MessageType::MsgSnapshot => return self.send_snapshot(message, out),
+            _ => {}
+        }
+
+        let message = self.encode_message(&message)?;
+        out.push(Effect::Send { to, message });
+        Ok(())
+    }
+
+    /// Emits the effect that sends the stored snapshot, which `announcement` announces.
+    fn send_snapshot(
+        &mut self,
+        mut announcement: Message,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) -> Result<(), Error> {
+        // The receiver makes room for this much.
+        announcement.reject_hint = self.snapshot_cost();
+        let message = self.encode_message(&announcement)?;
+
+        // The snapshot replaces the receiver's entries, which may be the last copies.
+        self.check_deferred_entries(u64::MAX)?;
+
+        let to = announcement.to;
+        let snapshot_index = self.state().snapshot_index;
+        self.snapshots_in_flight.insert(to, snapshot_index);
+        out.push(Effect::SendSnapshot {
+            to,
+            message,
+            state: Box::new(self.state().clone()),
+            live: self.live_ranges_before(snapshot_index + 1),
+        });
+        Ok(())
+    }
+
+    /// The indexes below `end` of the entries that the machine still needs, as ascending ranges.
+    fn live_ranges_before(&self, end: u64) -> Vec<Range<u64>> {
+        let live = self.machine.live().into_iter();
+        live.take_while(|range| range.start < end)
+            .map(|range| range.start..range.end.min(end))
+            .collect()
+    }
+
+    /// Encodes a Raft message for the peer link, with the payloads of its entries.
+    fn encode_message(&mut self, message: &Message) -> Result<Bytes, crate::log::Error> {
+        let recovery_epoch = self.recovery_epoch();
+        let view = self.raw_node.mut_store();
+        codec::encode(message, recovery_epoch, |entry_id| view.payload(entry_id))
+    }
+
+    /// On a leader: the lowest index after which a member needs the log. Members that need a
+    /// snapshot do not count.
+    fn log_needed_by_any_member(&self) -> u64 {
+        let members = self.raw_node.raft.prs().iter();
+        let indexes =
+            members.filter_map(|(member, progress)| self.log_needed_by(*member, progress));
+        indexes.min().unwrap_or(0)
+    }
+
+    /// On a leader: the index up to which all members have the log. It is 0 while a member that has
+    /// lost its log awaits its readmission.
+    fn index_held_by_all_members(&self) -> u64 {
+        let index_held_by = |(member, progress): (&NodeId, &raft::Progress)| {
+            if self.is_readmitting(*member) {
+                0
+            } else {
+                progress.matched
             }
-            let held = self
-                .raw
-                .raft
-                .prs()
-                .iter()
-                .filter_map(|(peer, progress)| self.held_by(*peer, progress));
-            message.reject_hint = held.min().unwrap_or(0);
+        };
+        self.raw_node
+            .raft
+            .prs()
+            .iter()
+            .map(index_held_by)
+            .min()
+            .unwrap_or(0)
+    }
+
+    /// Applies the committed `entries` of a `Ready`, then compacts the log and trims the cache.
+    fn apply_committed(
+        &mut self,
+        entries: Vec<Entry>,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) -> Result<(), Error> {
+        let Some(last_entry) = entries.last() else {
+            return Ok(());
+        };
+        let last_index = last_entry.index;
+        assert!(
+            last_index <= self.raw_node.raft.raft_log.committed,
+            "only committed entries are applied"
+        );
+        if last_entry.term == self.raw_node.raft.term {
+            self.reset_election_backoff();
         }
-        if message.get_msg_type() == MessageType::MsgHeartbeat {
-            let level = |(peer, progress): (&u64, &Progress)| {
-                if self.is_readmitting(*peer) {
-                    0
-                } else {
-                    progress.matched
-                }
-            };
-            message.reject_hint = self.raw.raft.prs().iter().map(level).min().unwrap_or(0);
+
+        // This is decided once for all entries, although one of them may remove this leader.
+        let emits_effects = self.is_raft_leader() || self.options.effects_everywhere;
+        for entry in entries {
+            self.apply_entry(&entry, out)?;
+            if emits_effects {
+                out.extend(self.machine_effects.drain(..).map(Effect::Machine));
+            } else {
+                self.machine_effects.clear();
+            }
         }
-        let snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
-        if snapshot {
-            // The receiver makes room for this much. Raft uses the field only in responses.
-            message.reject_hint = self.snapshot_cost();
-        }
-        let view = self.raw.mut_store();
-        let recovery_epoch = view.state.recovery_epoch;
-        let message = codec::encode(&message, recovery_epoch, |entry_id| view.payload(entry_id))?;
-        if snapshot {
-            // The snapshot replaces the receiver's entries, which may be the last copies.
-            self.check_passed_over(u64::MAX)?;
-            let state = self.raw.store().state.clone();
-            let end = state.snapshot_index + 1;
-            let live = self.machine.live().into_iter();
-            let live = live
-                .take_while(|range| range.start < end)
-                .map(|range| range.start..range.end.min(end))
-                .collect();
-            self.snapshots_in_flight.insert(to, state.snapshot_index);
-            out.push(Effect::SendSnapshot {
-                to,
-                message,
-                state: Box::new(state),
-                live,
-            });
+        self.raw_node.advance_apply_to(last_index);
+        self.compact(out);
+
+        let retention = if self.is_raft_leader() {
+            Retention::Full
         } else {
-            out.push(Effect::Send { to, message });
+            Retention::Small
+        };
+        self.raw_node.mut_store().evict(last_index, retention);
+        Ok(())
+    }
+
+    /// Applies the next committed entry, whatever its kind. The machine's effects are left in
+    /// `machine_effects`.
+    fn apply_entry(
+        &mut self,
+        entry: &Entry,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) -> Result<(), Error> {
+        assert_eq!(
+            entry.index,
+            self.applied + 1,
+            "entries are applied in order"
+        );
+
+        // Read first: if that fails, a repair stores the machine as the state after `applied`.
+        let data = match codec::placeholder_len(entry) {
+            Some(_) => self.raw_node.mut_store().payload(EntryId::of(entry))?,
+            None => Bytes::new(),
+        };
+        self.applied = entry.index;
+        self.log_bytes_since_snapshot += data.len() as u64 + ENTRY_OVERHEAD;
+
+        if entry.entry_type != EntryType::EntryNormal as i32 {
+            self.apply_change(entry, out);
+            return Ok(());
+        }
+        let Some(content) = Content::decode(&data) else {
+            // The entry is empty.
+            return Ok(());
+        };
+
+        if entry.term == self.raw_node.raft.term {
+            let payload_bytes = content.payload.len() as u64;
+            self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(payload_bytes);
+        }
+        self.last_time_ms = self.last_time_ms.max(content.time_ms);
+
+        if content.version != INTERNAL_VERSION {
+            self.apply_to_machine(entry, content)?;
+        } else if content.payload == repair::LOST_PAYLOAD {
+            self.machine.apply_lost(entry.index);
+        } else {
+            self.apply_readmission(content.payload, out);
         }
         Ok(())
     }
 
-    fn apply(
-        &mut self,
-        committed: Vec<Entry>,
-        out: &mut Vec<Effect<M::Effect>>,
-    ) -> Result<(), Error> {
-        let leads = self.raw.raft.state == StateRole::Leader;
-        if committed
-            .last()
-            .is_some_and(|last| last.term == self.raw.raft.term)
-        {
-            self.election_succeeded();
+    /// Applies the `content` of a normal entry to the machine. Fails if this node does not support
+    /// the entry's version.
+    fn apply_to_machine(&mut self, entry: &Entry, mut content: Content<'_>) -> Result<(), Error> {
+        check_version(
+            self.group,
+            entry.index,
+            content.version,
+            &self.options.versions,
+        )?;
+        self.version = self.version.max(content.version);
+
+        // A skipped entry is applied with an empty payload, so it still advances the machine's time
+        // and version.
+        if self.options.skipped_entries.contains(&entry.index) {
+            content.payload = &[];
         }
-        for entry in committed {
-            assert_eq!(
-                entry.index,
-                self.applied + 1,
-                "entries are applied in order"
-            );
-            // Read first: if that fails, a repair stores the machine as the state after `applied`.
-            let data = match codec::placeholder_len(&entry) {
-                Some(_) => self.raw.mut_store().payload(EntryId::of(&entry))?,
-                None => Bytes::new(),
-            };
-            self.applied = entry.index;
-            self.log_bytes_since_snapshot += data.len() as u64 + ENTRY_OVERHEAD;
-            if entry.entry_type != EntryType::EntryNormal as i32 {
-                self.apply_change(&entry, out);
-                continue;
-            }
-            let Some(Content {
-                version,
-                time_ms,
-                payload,
-                holes,
-            }) = Content::of(&data)
-            else {
-                continue;
-            };
-            if entry.term == self.raw.raft.term {
-                self.uncommitted_bytes =
-                    self.uncommitted_bytes.saturating_sub(payload.len() as u64);
-            }
-            self.last_time_ms = self.last_time_ms.max(time_ms);
-            if version == log_loss::INTERNAL_VERSION {
-                match payload {
-                    repair::LOST => self.machine.apply_lost(entry.index),
-                    _ => self.apply_internal(payload, out),
-                }
-                continue;
-            }
-            check_version(self.group, entry.index, version, &self.options.versions)?;
-            self.version = self.version.max(version);
-            let meta = Meta {
-                index: entry.index,
-                term: entry.term,
-                time_ms,
-                version,
-            };
-            // A skipped entry is applied with an empty payload, so it still advances the machine's
-            // time and version.
-            let payload = if self.options.skipped_entries.contains(&entry.index) {
-                &[]
-            } else {
-                payload
-            };
-            self.applying = Some(entry.index);
-            match holes[..] {
-                [] => self.machine.apply(&meta, payload, &mut self.effects),
-                _ => self
-                    .machine
-                    .apply_partial(&meta, payload, &holes, &mut self.effects),
-            }
-            // After the machine has changed, so that tests show that a crash leaves none of those
-            // changes behind.
-            super::panic_if_told(self.options.panics_on.as_deref(), payload);
-            self.applying = None;
-            if leads || self.options.effects_everywhere {
-                out.extend(self.effects.drain(..).map(Effect::Machine));
-            } else {
-                self.effects.clear();
-            }
-        }
+
+        self.applying = Some(entry.index);
+        let entry_id = EntryId::of(entry);
+        apply_content(
+            &mut self.machine,
+            entry_id,
+            &content,
+            &mut self.machine_effects,
+        );
+        // This comes after the machine has changed, so that tests show that a crash leaves none of
+        // those changes behind.
+        super::panic_if_injected(self.options.panics_on.as_deref(), content.payload);
+        self.applying = None;
         Ok(())
+    }
+}
+
+/// Gives `machine` the `content` of an entry, as a whole or with its holes.
+pub(super) fn apply_content<M: Machine>(
+    machine: &mut M,
+    entry_id: EntryId,
+    content: &Content<'_>,
+    effects: &mut Vec<M::Effect>,
+) {
+    let meta = Meta {
+        index: entry_id.index,
+        term: entry_id.term,
+        time_ms: content.time_ms,
+        version: content.version,
+    };
+    if content.holes.is_empty() {
+        machine.apply(&meta, content.payload, effects);
+    } else {
+        machine.apply_partial(&meta, content.payload, &content.holes, effects);
     }
 }

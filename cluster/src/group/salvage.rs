@@ -1,44 +1,47 @@
 //! Copies what can be read out of a store that is being replaced. Each replica then
-//! [repairs](super::repair) its gaps.
+//! repairs its gaps.
 //!
 //! A store that has forgotten writes can have later ones. A repair asks for a missing entry by its
-//! index and term, so the copy keeps only a log whose terms it knows: see [`Fit`]. So that one lost
-//! page cannot cost more than the writes on it, a replica stores the start of a term [many
-//! times](repeats_terms).
+//! index and term, so the copy keeps only a log whose terms it knows: see `Fit`. So that one lost
+//! page cannot cost more than the writes on it, a replica stores the start of a term many
+//! times: see `must_repeat_terms`.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use raft::eraftpb::EntryType;
-
-use super::{members, terms};
-use crate::log::bodies::{BodyKey, Stripped};
+use super::{entry, members, terms};
+use crate::log::bodies::{BodyKey, Reference, Stripped};
 use crate::log::remains::Remains;
 use crate::log::{Error, LogEntry, LogStore, ReplicaState, Write};
 use crate::{GroupId, NodeId};
 
-/// The size of the entries that are copied with one write.
-const PART_BYTES: usize = 4 << 20;
+/// The size of the entries that are read, and copied, at a time.
+const BATCH_BYTES: usize = 4 << 20;
+
 /// If the end of a log cannot be read, the search for it ends after this many unreadable entries in
 /// a row.
 const UNREADABLE_MAX: u64 = 1_024;
 
-/// So many appends in a row repeat the start of a term. With their states they fill several pages
-/// of the write-ahead log.
-const REPEATS: u64 = 64;
+/// The number of appends in a row that repeat the start of a term. With their states they fill
+/// several pages of the write-ahead log.
+const TERM_REPEATS: u64 = 64;
 
-/// Whether a replica stores its state, which has the terms, with the append that has this number in
-/// its term.
+/// Whether a replica must store its state, which lists the starts of the terms, together with the
+/// append that has the number `appends_in_term` in its term.
 ///
-/// If a gap takes the start of a term, and fewer than [`REPEATS`] appends after it, the next append
-/// has the terms. After a longer gap they come within as many appends again. A group's only replica
-/// needs this too: a copy finds a replica by its state, and the gap may have taken the first one.
-pub(super) fn repeats_terms(appends_in_term: u64) -> bool {
-    appends_in_term <= REPEATS || appends_in_term.is_power_of_two()
+/// If a gap takes the start of a term, and fewer than [`TERM_REPEATS`] appends after it, the next
+/// append has the terms. After a longer gap they come within as many appends again. A group's only
+/// replica needs this too: a copy finds a replica by its state, and the gap may have taken the
+/// first one.
+pub(super) fn must_repeat_terms(appends_in_term: u64) -> bool {
+    appends_in_term <= TERM_REPEATS || appends_in_term.is_power_of_two()
 }
 
 /// Whether `node` is the only voter of the group, according to the stored log. `None` if the store
 /// has no replica.
+///
+/// # Errors
+/// Fails if the replica's state, or the entries after its snapshot, cannot be read.
 pub fn is_sole_voter(
     store: &dyn LogStore,
     group: GroupId,
@@ -47,27 +50,29 @@ pub fn is_sole_voter(
     let Some(state) = store.state(group)?.filter(|state| !state.removed) else {
         return Ok(None);
     };
-    Ok(Some(stored_voters(store, group, &state)? == [node]))
+    let voters = stored_voters(store, group, &state)?;
+    Ok(Some(voters == [node]))
 }
 
-/// The group's voters after the last stored entry of the replica with this state.
+/// Reads the group's voters as of the last stored entry of the replica with this `state`.
 pub(super) fn stored_voters(
     store: &dyn LogStore,
     group: GroupId,
     state: &ReplicaState,
 ) -> Result<Vec<NodeId>, Error> {
     let mut voters = state.voters.clone();
-    let mut next = state.snapshot_index + 1;
+    let mut next_index = state.snapshot_index + 1;
     loop {
-        let entries = store.entries(group, state.generation, next..u64::MAX, PART_BYTES)?;
-        let Some(last) = entries.last() else {
+        let entries = store.entries(group, state.generation, next_index..u64::MAX, BATCH_BYTES)?;
+        if entries.is_empty() {
             return Ok(voters);
-        };
-        next = last.index + 1;
-        let changed = entries
-            .iter()
-            .filter_map(|entry| members::voters_after(entry, state.recovery_epoch));
-        voters = changed.last().unwrap_or(voters);
+        }
+        for entry in &entries {
+            if let Some(new_voters) = members::voters_after(entry, state.recovery_epoch) {
+                voters = new_voters;
+            }
+            next_index = entry.index + 1;
+        }
     }
 }
 
@@ -83,36 +88,39 @@ pub struct Copied {
     pub has_cut_log: bool,
 }
 
-/// Whether an entry of a group is to be copied.
+/// A filter that decides whether [`copy`] copies an entry of a group.
 pub type Keeps<'a> = &'a dyn Fn(GroupId, &Stripped) -> bool;
 
-/// Copies all replicas into the empty store `to`, and syncs it. A replica fetches the entries that
-/// `keeps` refuses as it fetches damaged ones.
+/// Copies all replicas from the store `from` into the empty store `to`, and syncs it. A replica
+/// fetches the entries that `keeps` refuses as it fetches damaged ones.
 ///
 /// `has_forgotten` says that `from` may lack writes that it had synced. Its replicas then have no
-/// vote until they have caught up: see [`super::log_loss`]. The same holds for a replica whose
+/// vote until they have caught up: see `group/log_loss.rs`. The same holds for a replica whose
 /// state, or the end of whose log, is unreadable.
 ///
 /// # Errors
-/// Those that are no damage, such as an error of the device.
+/// Fails if `to` cannot be written, or if a read fails for another reason than damage, such as an
+/// error of the device.
 pub fn copy(
     from: &dyn LogStore,
     to: &dyn LogStore,
     has_forgotten: bool,
     keeps: Keeps<'_>,
 ) -> Result<Copied, Error> {
-    let mut copy = Copy {
+    let mut copier = StoreCopier {
         from,
         to,
         keeps,
+        has_forgotten,
         is_complete: true,
         has_cut_log: false,
-        damaged: BTreeSet::new(),
+        damaged_bodies: BTreeSet::new(),
     };
-    let groups = copy.readable(from.groups())?;
+
+    let groups = copier.tolerate_damage(from.groups())?;
     let mut has_all_replicas = groups.is_some() && !has_forgotten;
     for group in groups.unwrap_or_default() {
-        let Some(state) = copy.readable(from.state(group))?.flatten() else {
+        let Some(state) = copier.tolerate_damage(from.state(group))?.flatten() else {
             tracing::error!(
                 group,
                 "the state of a replica cannot be read from the old store"
@@ -120,19 +128,21 @@ pub fn copy(
             has_all_replicas = false;
             continue;
         };
-        copy.replica(group, state, has_forgotten)?;
+        copier.copy_replica(group, state)?;
     }
+
     to.write(&[], true)?;
     Ok(Copied {
-        is_complete: copy.is_complete,
+        is_complete: copier.is_complete,
         has_all_replicas,
-        has_cut_log: copy.has_cut_log,
+        has_cut_log: copier.has_cut_log,
     })
 }
 
 /// How an entry from a store that has forgotten writes fits the terms in its replica's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fit {
+    /// The entry belongs to the log.
     Fits,
     /// A forgotten write has replaced or removed the entry.
     Replaced,
@@ -144,6 +154,7 @@ enum Fit {
 }
 
 impl Fit {
+    /// Compares the term of `entry` with the terms in `state`. A committed entry always fits.
     fn of(entry: &LogEntry, state: &ReplicaState) -> Self {
         let last_known_term = state.terms.last().map_or(0, |start| start.term);
         if entry.index > state.commit + 1 && entry.term > last_known_term {
@@ -156,41 +167,315 @@ impl Fit {
     }
 }
 
-struct Copy<'a> {
+/// Copies the replicas of one store, and records what it could not read.
+struct StoreCopier<'a> {
     from: &'a dyn LogStore,
     to: &'a dyn LogStore,
     keeps: Keeps<'a>,
+    /// The old store may lack writes that it had synced.
+    has_forgotten: bool,
+    /// Every record so far could be read.
     is_complete: bool,
+    /// Some log was cut before an entry whose term is unknown.
     has_cut_log: bool,
     /// The shared bodies that could not be copied as a whole.
-    damaged: BTreeSet<BodyKey>,
+    damaged_bodies: BTreeSet<BodyKey>,
 }
 
-impl Copy<'_> {
-    /// Turns damage into `None`.
-    fn readable<T>(&mut self, read: Result<T, Error>) -> Result<Option<T>, Error> {
-        self.is_complete &= read.is_ok();
+/// The progress of the copy of one replica's log.
+struct LogScan {
+    group: GroupId,
+    /// The state that the copy will have.
+    state: ReplicaState,
+    /// The index of the next entry to read.
+    next_index: u64,
+    /// The highest index that the old log is known to reach.
+    last_index: u64,
+    /// The highest index that the log reaches even without the entries that do not [fit](Fit).
+    last_fitting_index: u64,
+    /// Whether the old log is known to end at `last_index`.
+    knows_end: bool,
+    /// Whether some entry was left out because it does not [fit](Fit).
+    has_misfits: bool,
+    /// Whether this is the only replica of its group, as far as the log has been read.
+    is_only_replica: bool,
+    /// The size limit for the next read.
+    batch_bytes: usize,
+}
+
+/// The result of reading on in a log.
+enum Batch {
+    /// The next stored entries. Empty if the next index has no entry, but later ones may have.
+    Entries(Vec<Stripped>),
+    /// The entry at the next index is damaged.
+    Damaged,
+    /// The log has no further entries.
+    End,
+}
+
+impl LogScan {
+    /// Whether there may be entries at or after `next_index`.
+    fn has_more(&self) -> bool {
+        let search_margin = if self.knows_end { 0 } else { UNREADABLE_MAX };
+        self.next_index <= self.last_index + search_margin
+    }
+
+    /// Moves past `entry`, decides whether it belongs to the log, and learns its term if it does.
+    /// `has_forgotten` says that the old store may lack writes.
+    fn accept(&mut self, entry: &LogEntry, has_forgotten: bool) -> Fit {
+        self.next_index = entry.index + 1;
+        self.last_index = self.last_index.max(entry.index);
+        if entry.index > self.state.snapshot_index && !entry::is_normal(entry) {
+            self.is_only_replica = false;
+        }
+
+        // The only replica of a group never replaces an entry, and no peer compares its terms.
+        let fit = if has_forgotten && !self.is_only_replica {
+            Fit::of(entry, &self.state)
+        } else {
+            Fit::Fits
+        };
+        match fit {
+            Fit::Fits => {
+                self.last_fitting_index = self.last_fitting_index.max(entry.index);
+                self.learn_term(entry);
+            }
+            Fit::Replaced => self.has_misfits = true,
+            Fit::UnknownTerm => {
+                self.has_misfits = true;
+                self.state.term = self.state.term.max(entry.term);
+            }
+        }
+        fit
+    }
+
+    /// Records that a term starts with `entry`, if the state does not know that term. The write
+    /// that recorded the start of a term can be among the forgotten ones.
+    fn learn_term(&mut self, entry: &LogEntry) {
+        let state = &mut self.state;
+        if state
+            .terms
+            .last()
+            .is_none_or(|start| start.term < entry.term)
+        {
+            terms::end_with(&mut state.terms, entry.index, entry.term);
+            state.term = state.term.max(entry.term);
+        }
+    }
+}
+
+impl StoreCopier<'_> {
+    /// Turns a `read` that has failed because of damage into `None`, and notes that the copy is
+    /// incomplete. Other errors are passed on.
+    fn tolerate_damage<T>(&mut self, read: Result<T, Error>) -> Result<Option<T>, Error> {
         match read {
-            Err(error) if error.is_damage() => Ok(None),
-            read => read.map(Some),
+            Ok(value) => Ok(Some(value)),
+            Err(error) if error.is_damage() => {
+                self.is_complete = false;
+                Ok(None)
+            }
+            Err(error) => Err(error),
         }
     }
 
-    /// What is intact of a damaged entry. Another copy may be damaged too, in another place.
-    fn remains(
+    /// Copies one replica: its snapshot, its log, and last its state. The new state makes the
+    /// replica verify its whole log when it is opened.
+    fn copy_replica(&mut self, group: GroupId, state: ReplicaState) -> Result<(), Error> {
+        self.copy_snapshot(group, &state)?;
+
+        let mut scan = self.start_scan(group, state)?;
+        self.copy_log(&mut scan)?;
+        if scan.has_misfits {
+            self.is_complete = false;
+            // The remains of damaged entries may have been copied behind the end.
+            let behind_end = scan.last_fitting_index + 1..scan.last_index + 1;
+            let removal = Write::Remove {
+                group,
+                generation: scan.state.generation,
+                ranges: vec![behind_end],
+            };
+            self.to.write(&[removal], false)?;
+            scan.last_index = scan.last_fitting_index;
+        }
+
+        let mut state = scan.state;
+        if scan.last_index > 0 {
+            state.unverified_start = 1;
+            state.unverified_end = scan.last_index + 1;
+        }
+        if self.has_forgotten || !scan.knows_end {
+            state.may_have_lost_log = true;
+            state.is_salvaged = !state.removed;
+        }
+        self.to.write(&[Write::State { group, state }], false)
+    }
+
+    /// Copies those chunks of a replica's snapshot that can be read.
+    fn copy_snapshot(&mut self, group: GroupId, state: &ReplicaState) -> Result<(), Error> {
+        let generation = state.generation;
+        let snapshot_index = state.snapshot_index;
+        for number in 0..state.snapshot_chunks {
+            let read = self
+                .from
+                .snapshot_chunk(group, generation, snapshot_index, number);
+            if let Some(data) = self.tolerate_damage(read)?.flatten() {
+                let write = Write::SnapshotChunk {
+                    group,
+                    generation,
+                    snapshot_index,
+                    number,
+                    data,
+                };
+                self.to.write(&[write], false)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds out where the log of the replica with this `state` begins and, if possible, ends.
+    fn start_scan(&mut self, group: GroupId, state: ReplicaState) -> Result<LogScan, Error> {
+        let stored_end = self.tolerate_damage(self.from.last_index(group, state.generation))?;
+        let stored_last_index = stored_end.flatten().unwrap_or(0);
+        let last_fitting_index = state.commit.max(state.unverified_end.saturating_sub(1));
+        Ok(LogScan {
+            group,
+            next_index: state.terms.first().map_or(1, |start| start.index),
+            last_index: stored_last_index.max(last_fitting_index),
+            last_fitting_index,
+            knows_end: stored_end.is_some(),
+            has_misfits: false,
+            is_only_replica: state.voters.len() == 1 && state.learners.is_empty(),
+            batch_bytes: BATCH_BYTES,
+            state,
+        })
+    }
+
+    /// Copies a log's entries, and the remains of the damaged ones, until the log ends or an entry
+    /// has an unknown term.
+    fn copy_log(&mut self, scan: &mut LogScan) -> Result<(), Error> {
+        while scan.has_more() {
+            let mut writes = Vec::new();
+            let entries = match self.read_batch(scan)? {
+                Batch::Entries(entries) => entries,
+                Batch::Damaged => {
+                    if scan.next_index <= scan.last_index {
+                        self.copy_remains(scan, &mut writes)?;
+                    }
+                    Vec::new()
+                }
+                Batch::End => {
+                    // After unreadable entries beyond `last_index`, the true end is still unknown.
+                    if scan.next_index <= scan.last_index + 1 {
+                        scan.knows_end = true;
+                    }
+                    return Ok(());
+                }
+            };
+
+            // Without any entry, the scan goes on at the next index.
+            scan.next_index += 1;
+            for stripped in entries {
+                match scan.accept(&stripped.entry, self.has_forgotten) {
+                    Fit::Fits if (self.keeps)(scan.group, &stripped) => {
+                        self.copy_entry(scan.group, scan.state.generation, stripped, &mut writes)?;
+                    }
+                    Fit::Fits | Fit::Replaced => {}
+                    Fit::UnknownTerm => {
+                        self.to.write(&writes, false)?;
+                        self.record_cut_log(scan);
+                        return Ok(());
+                    }
+                }
+            }
+            self.to.write(&writes, false)?;
+        }
+        Ok(())
+    }
+
+    /// Reads the entries from `scan.next_index` on: many at once if that works, or else only that
+    /// one.
+    fn read_batch(&mut self, scan: &mut LogScan) -> Result<Batch, Error> {
+        let group = scan.group;
+        let generation = scan.state.generation;
+        let indexes = scan.next_index..u64::MAX;
+        let read = self
+            .from
+            .stripped_entries(group, generation, indexes, scan.batch_bytes);
+        if let Some(entries) = self.tolerate_damage(read)? {
+            scan.batch_bytes = BATCH_BYTES.min(2 * scan.batch_bytes + 1);
+            if entries.is_empty() {
+                return Ok(Batch::End);
+            }
+            return Ok(Batch::Entries(entries));
+        }
+
+        // Near damage, read one entry at a time, or each attempt would read up to the damage again.
+        scan.batch_bytes = 0;
+        let read = self.from.stripped_entry(group, generation, scan.next_index);
+        let Some(stored_entry) = self.tolerate_damage(read)? else {
+            return Ok(Batch::Damaged);
+        };
+        Ok(match stored_entry {
+            Some(stripped) => Batch::Entries(vec![stripped]),
+            None if scan.next_index > scan.last_index => Batch::End,
+            None => Batch::Entries(Vec::new()),
+        })
+    }
+
+    /// Records that the copied log ends before entries that the old store still has.
+    fn record_cut_log(&mut self, scan: &mut LogScan) {
+        tracing::error!(
+            group = scan.group,
+            after = scan.last_fitting_index,
+            "the start of a term is lost, so the later entries stay in the old store. \
+             Their messages are lost unless another replica has them"
+        );
+        // This keeps the old store from being deleted.
+        scan.state.has_given_up = true;
+        self.has_cut_log = true;
+    }
+
+    /// Reads what is intact of a damaged entry in the old store.
+    fn read_remains(
         &mut self,
         group: GroupId,
         generation: u32,
         index: u64,
     ) -> Result<Option<Remains>, Error> {
-        Ok(self
-            .readable(self.from.remains(group, generation, index))?
-            .flatten())
+        let read = self.from.remains(group, generation, index);
+        Ok(self.tolerate_damage(read)?.flatten())
     }
 
-    /// Adds the writes for an entry. If it needs shared bodies that are not copied yet, carries
-    /// them out with those.
-    fn entry(
+    /// Adds the write that keeps what is intact of the damaged entry at `scan.next_index`. Another
+    /// replica's copy may be damaged too, in another place.
+    fn copy_remains(&mut self, scan: &LogScan, writes: &mut Vec<Write>) -> Result<(), Error> {
+        let group = scan.group;
+        let generation = scan.state.generation;
+        let Some(remains) = self.read_remains(group, generation, scan.next_index)? else {
+            return Ok(());
+        };
+
+        if remains.holes.is_empty() {
+            writes.push(Write::Append {
+                group,
+                generation,
+                entries: vec![remains.entry],
+                stored_last: 0,
+            });
+        } else {
+            writes.push(Write::Remains {
+                group,
+                generation,
+                remains,
+            });
+        }
+        Ok(())
+    }
+
+    /// Adds the write for an entry to `writes`. If the entry has shared bodies that are not copied
+    /// yet, adds those too and carries out all `writes` at once, so that later entries find the
+    /// bodies in the new store.
+    fn copy_entry(
         &mut self,
         group: GroupId,
         generation: u32,
@@ -198,201 +483,64 @@ impl Copy<'_> {
         writes: &mut Vec<Write>,
     ) -> Result<(), Error> {
         let index = stripped.entry.index;
-        let mut lacking = stripped.references.clone();
-        lacking.retain(|reference| {
-            !self.to.has_body(&reference.key) && !self.damaged.contains(&reference.key)
+        let mut lacking_bodies = stripped.references.clone();
+        lacking_bodies.retain(|reference| {
+            !self.to.has_body(&reference.key) && !self.damaged_bodies.contains(&reference.key)
         });
         writes.push(Write::AppendStripped {
             group,
             generation,
             stripped,
         });
-        if lacking.is_empty() {
+        if lacking_bodies.is_empty() {
             return Ok(());
         }
-        let remains = match self.readable(self.from.entry(group, generation, index))? {
-            Some(whole) => whole.map(|entry| Remains {
+
+        let remains = match self.tolerate_damage(self.from.entry(group, generation, index))? {
+            Some(whole_entry) => whole_entry.map(|entry| Remains {
                 entry,
                 holes: Vec::new(),
             }),
-            None => self.remains(group, generation, index)?,
+            None => self.read_remains(group, generation, index)?,
         };
-        for (reference, Remains { entry, holes }) in lacking
-            .iter()
-            .filter_map(|body| Some((body, remains.as_ref()?)))
-        {
-            let key = reference.key;
-            let Range { start, end } = reference.range();
-            let within = holes.iter().map(|hole| {
-                hole.start.clamp(start, end) - start..hole.end.clamp(start, end) - start
-            });
-            let holes = Vec::from_iter(within.filter(|hole| !hole.is_empty()));
-            self.damaged.extend(holes.first().map(|_| key));
-            if holes.first() != Some(&(0..end - start)) {
-                writes.push(Write::Body {
-                    group,
-                    key,
-                    data: entry.data.slice(start..end),
-                    holes,
-                });
+        if let Some(remains) = remains {
+            for reference in &lacking_bodies {
+                self.copy_body(group, reference, &remains, writes);
             }
         }
         self.to.write(&std::mem::take(writes), false)
     }
 
-    fn replica(
+    /// Adds the write for the shared body that `reference` locates in the `remains` of an entry,
+    /// unless all of that body is damaged.
+    fn copy_body(
         &mut self,
         group: GroupId,
-        mut state: ReplicaState,
-        has_forgotten: bool,
-    ) -> Result<(), Error> {
-        let generation = state.generation;
-        let snapshot_index = state.snapshot_index;
-        for number in 0..state.snapshot_chunks {
-            let chunk =
-                self.readable(
-                    self.from
-                        .snapshot_chunk(group, generation, snapshot_index, number),
-                )?;
-            if let Some(data) = chunk.flatten() {
-                self.to.write(
-                    &[Write::SnapshotChunk {
-                        group,
-                        generation,
-                        snapshot_index,
-                        number,
-                        data,
-                    }],
-                    false,
-                )?;
-            }
+        reference: &Reference,
+        remains: &Remains,
+        writes: &mut Vec<Write>,
+    ) {
+        // The body's holes count from its own start.
+        let Range { start, end } = reference.range();
+        let holes: Vec<Range<usize>> = remains
+            .holes
+            .iter()
+            .map(|hole| hole.start.clamp(start, end) - start..hole.end.clamp(start, end) - start)
+            .filter(|hole| !hole.is_empty())
+            .collect();
+        if !holes.is_empty() {
+            self.damaged_bodies.insert(reference.key);
         }
-        let stored_last = self.readable(self.from.last_index(group, generation))?;
-        // The log reaches this far even without the entries that do not fit.
-        let mut last_fitting = state.commit.max(state.unverified_end.saturating_sub(1));
-        let mut last = stored_last.flatten().unwrap_or(0).max(last_fitting);
-        let mut has_misfits = false;
-        // The only replica of a group never replaces an entry, and no peer compares its terms.
-        let mut is_alone = state.voters.len() == 1 && state.learners.is_empty();
-        let mut next = state.terms.first().map_or(1, |start| start.index);
-        let mut knows_end = stored_last.is_some();
-        let mut part_bytes = PART_BYTES;
-        while next <= last + if knows_end { 0 } else { UNREADABLE_MAX } {
-            let part = self.readable(self.from.stripped_entries(
-                group,
-                generation,
-                next..u64::MAX,
-                part_bytes,
-            ))?;
-            // Near damage, read one entry at a time, or each attempt would read up to the damage
-            // again.
-            part_bytes = if part.is_some() {
-                PART_BYTES.min(2 * part_bytes + 1)
-            } else {
-                0
-            };
-            let is_rest = part.is_some();
-            let entries: Option<Vec<Stripped>> = match part {
-                Some(entries) => Some(entries),
-                None => self
-                    .readable(self.from.stripped_entry(group, generation, next))?
-                    .map(Vec::from_iter),
-            };
-            if entries
-                .as_ref()
-                .is_some_and(|entries| entries.is_empty() && (is_rest || next > last))
-            {
-                knows_end |= next <= last + 1;
-                break;
-            }
-            let mut appends = Vec::new();
-            if entries.is_none() && next <= last {
-                appends.extend(self.remains(group, generation, next)?.map(|remains| {
-                    match remains.holes[..] {
-                        [] => Write::Append {
-                            group,
-                            generation,
-                            entries: vec![remains.entry],
-                            stored_last: 0,
-                        },
-                        _ => Write::Remains {
-                            group,
-                            generation,
-                            remains,
-                        },
-                    }
-                }));
-            }
-            next += 1;
-            let mut fit = Fit::Fits;
-            for stripped in entries.unwrap_or_default() {
-                let entry = &stripped.entry;
-                next = entry.index + 1;
-                last = last.max(entry.index);
-                is_alone &=
-                    entry.index <= snapshot_index || entry.kind == EntryType::EntryNormal as u8;
-                if has_forgotten && !is_alone {
-                    fit = Fit::of(entry, &state);
-                }
-                has_misfits |= fit != Fit::Fits;
-                match fit {
-                    Fit::Fits => last_fitting = last_fitting.max(entry.index),
-                    Fit::Replaced => continue,
-                    Fit::UnknownTerm => {
-                        state.term = state.term.max(entry.term);
-                        break;
-                    }
-                }
 
-                // The write that recorded the start of a term can be among the forgotten ones.
-                if state
-                    .terms
-                    .last()
-                    .is_none_or(|start| start.term < entry.term)
-                {
-                    terms::end_with(&mut state.terms, entry.index, entry.term);
-                    state.term = state.term.max(entry.term);
-                }
-                if (self.keeps)(group, &stripped) {
-                    self.entry(group, generation, stripped, &mut appends)?;
-                }
-            }
-            self.to.write(&appends, false)?;
-            if fit == Fit::UnknownTerm {
-                tracing::error!(
-                    group,
-                    after = last_fitting,
-                    "the start of a term is lost, so the later entries stay in the old store. \
-                     Their messages are lost unless another replica has them"
-                );
-                // This keeps the old store from being deleted.
-                state.has_given_up = true;
-                self.has_cut_log = true;
-                break;
-            }
+        let whole_body = 0..end - start;
+        if holes.first() != Some(&whole_body) {
+            writes.push(Write::Body {
+                group,
+                key: reference.key,
+                data: remains.entry.data.slice(start..end),
+                holes,
+            });
         }
-        if has_misfits {
-            self.is_complete = false;
-            // The remains of damaged entries may have been copied behind the end.
-            let behind_end = last_fitting + 1..last + 1;
-            self.to.write(
-                &[Write::Remove {
-                    group,
-                    generation,
-                    ranges: vec![behind_end],
-                }],
-                false,
-            )?;
-            last = last_fitting;
-        }
-        if last > 0 {
-            state.unverified_start = 1;
-            state.unverified_end = last + 1;
-        }
-        if has_forgotten || !knows_end {
-            (state.may_have_lost_log, state.is_salvaged) = (true, !state.removed);
-        }
-        self.to.write(&[Write::State { group, state }], false)
     }
 }
 

@@ -8,26 +8,25 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use warren_proto::transport::{BodyPosition, BodyReference};
 
+use super::dormant::ReplicaLocation;
+use super::snapshot_source::SnapshotSource;
 use super::{
     DormantGroup, Effect, Error, Event, GroupCore, Options, ProposeError, Reconfiguration, Role,
     Status, TargetMembers,
 };
-use crate::log::bodies::Reference;
+use crate::liveness::PeerState;
 use crate::log::reader::SubmitRead;
 use crate::log::writer::{Done, Persisted, Request, Submit};
 use crate::log::{self, LogStore, ReplicaState, Write};
 use crate::machine::Machine;
 use crate::metrics::METRICS;
-use crate::transport::{self, Envelope, OutgoingSnapshot, Port, SnapshotPart, Transport};
+use crate::transport::{Envelope, OutgoingSnapshot, Port, SnapshotError, Transport};
 use crate::version::Versions;
 use crate::{GroupId, NodeId};
 
-/// The target size of a snapshot part with live entries, in bytes.
-const SNAPSHOT_PART_BYTES: usize = 512 << 10;
-
-/// What all groups of a node share.
+/// The access to the disk and the network, and the facts about the node, that all groups of a node
+/// share.
 #[derive(Clone)]
 pub struct Io {
     /// This node.
@@ -53,27 +52,25 @@ pub struct Io {
 }
 
 impl Io {
-    /// Opens a replica and applies its log, without writing or sending anything. Returns it as a
-    /// dormant one if it is settled and passes `is_idle`, which may set its clock. Waits for the
-    /// disk.
+    /// Opens a replica and applies its log, without writing or sending anything. Waits for the
+    /// disk. `members` are the initial voters, in case the replica is new.
+    ///
+    /// Returns the replica as a dormant one if it is settled and passes `is_idle`, which may set
+    /// its clock. Otherwise, and after any error, returns `None`.
     pub fn load<M: Machine>(
         &self,
-        (group, members): (GroupId, &[NodeId]),
+        group: GroupId,
+        members: &[NodeId],
         machine: M,
         options: Options,
         is_idle: impl FnOnce(&mut GroupCore<M>) -> bool,
     ) -> Option<(DormantGroup, M)> {
-        GroupCore::load(
-            (self.node, group, self.store.clone()),
-            members,
-            machine,
-            self.complete(options),
-            is_idle,
-        )
+        let options = self.complete_options(options);
+        GroupCore::load(self.location_of(group), members, machine, options, is_idle)
     }
 
-    /// The timestamp and the payload of a dormant replica's entry, if that is intact. Waits for the
-    /// disk.
+    /// Reads the timestamp and the payload of a dormant replica's entry. Returns `None` unless the
+    /// entry is stored and intact. Waits for the disk.
     pub fn read_dormant(
         &self,
         group: GroupId,
@@ -83,8 +80,24 @@ impl Io {
         dormant.read(&*self.store, group, index)
     }
 
-    /// Adds what all groups of the node have in common.
-    fn complete(&self, options: Options) -> Options {
+    /// Hands `request` to the writer.
+    pub(super) fn submit(&self, request: Request) {
+        // This fails only if the writer has stopped. It has then reported why, and the node is
+        // shutting down.
+        let _ = self.writer.submit(request);
+    }
+
+    /// Hands the writer one write that needs no sync, and whose completion nobody awaits.
+    pub(super) fn submit_unsynced(&self, write: Write) {
+        self.submit(Request {
+            writes: vec![write],
+            sync: false,
+            done: None,
+        });
+    }
+
+    /// Fills in those of a group's `options` that all groups of the node have in common.
+    fn complete_options(&self, options: Options) -> Options {
         Options {
             incarnation: self.incarnation,
             versions: self.versions.clone(),
@@ -92,6 +105,22 @@ impl Io {
             ..options
         }
     }
+
+    fn location_of(&self, group: GroupId) -> ReplicaLocation {
+        ReplicaLocation {
+            node: self.node,
+            group,
+            store: self.store.clone(),
+        }
+    }
+}
+
+/// Whether the failure detector's list of `peers` shows `node` as up. A node that has never
+/// connected to this process is not in the list.
+fn is_peer_up(peers: &[(NodeId, PeerState)], node: NodeId) -> bool {
+    peers
+        .iter()
+        .any(|(peer, state)| *peer == node && state.is_up())
 }
 
 /// Forwards events from other threads to a group's mailbox.
@@ -101,11 +130,13 @@ pub trait Events: Persisted {
 }
 
 /// Forwards the log writer's notifications of persisted writes to [`Events`].
-struct Listener(Arc<dyn Events>);
+struct PersistedForwarder {
+    events: Arc<dyn Events>,
+}
 
-impl Persisted for Listener {
+impl Persisted for PersistedForwarder {
     fn persisted(&self, group: GroupId, number: u64) {
-        self.0.persisted(group, number);
+        self.events.persisted(group, number);
     }
 }
 
@@ -127,7 +158,8 @@ impl Persisted for AckSender {
     }
 }
 
-fn envelope(group: GroupId, message: Bytes) -> Envelope {
+/// Addresses an encoded Raft message to the replica of `group` on another node.
+fn raft_envelope(group: GroupId, message: Bytes) -> Envelope {
     Envelope {
         port: Port::RAFT,
         to: group,
@@ -160,15 +192,29 @@ pub struct GroupShell<M: Machine> {
     group: GroupId,
     core: GroupCore<M>,
     io: Io,
+    /// Gets the writer's notifications for the writes that no acknowledgement waits for.
     listener: Arc<dyn Persisted>,
+    /// The core's effects that the next poll performs.
     effects: Vec<Effect<M::Effect>>,
-    /// The index and the start time of the proposal whose commit latency is being measured.
-    timed: Option<(u64, Instant)>,
+    /// The proposal whose commit latency is being measured. One is measured at a time.
+    timed_proposal: Option<TimedProposal>,
+    /// The last measured time from a proposal until it was applied.
     commit_latency: Duration,
 }
 
+/// A proposal whose commit latency is being measured.
+#[derive(Clone, Copy)]
+struct TimedProposal {
+    index: u64,
+    proposed_at: Instant,
+}
+
 impl<M: Machine> GroupShell<M> {
-    /// Opens the replica: as stored, or new with `members` as its voters.
+    /// Opens the stored replica of `group`, or creates one with `members` as its voters.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read or has lost committed entries, or if the machine cannot be
+    /// restored from the snapshot.
     pub fn open(
         io: Io,
         group: GroupId,
@@ -183,14 +229,17 @@ impl<M: Machine> GroupShell<M> {
             members,
             io.store.clone(),
             machine,
-            io.complete(options),
+            io.complete_options(options),
             &mut effects,
         )?;
         Ok(Self::new(io, group, core, effects))
     }
 
-    /// Wakes a dormant replica, without waiting for the disk. It knows which members are
-    /// unreachable.
+    /// Wakes a dormant replica, without waiting for the disk. The woken replica already knows which
+    /// members are unreachable.
+    ///
+    /// # Errors
+    /// Fails if raft-rs rejects the replica's state or its options.
     pub fn resume(
         io: Io,
         group: GroupId,
@@ -200,32 +249,27 @@ impl<M: Machine> GroupShell<M> {
     ) -> Result<Self, Error> {
         let mut effects = Vec::new();
         let peers = io.transport.peers();
-        let is_up = |node: &NodeId| {
-            *node == io.node
-                || peers
-                    .iter()
-                    .any(|(peer, state)| peer == node && state.is_up())
-        };
         let core = GroupCore::resume(
-            (io.node, group, io.store.clone()),
-            is_up,
+            io.location_of(group),
+            |node| node == io.node || is_peer_up(&peers, node),
             dormant,
             machine,
-            io.complete(options),
+            io.complete_options(options),
             &mut effects,
         )?;
         Ok(Self::new(io, group, core, effects))
     }
 
+    /// Wraps a `core` that was just opened. The first poll performs the `effects` of the opening.
     fn new(io: Io, group: GroupId, core: GroupCore<M>, effects: Vec<Effect<M::Effect>>) -> Self {
-        let listener = Arc::new(Listener(io.events.clone()));
+        let events = io.events.clone();
         Self {
             group,
             core,
             io,
-            listener,
+            listener: Arc::new(PersistedForwarder { events }),
             effects,
-            timed: None,
+            timed_proposal: None,
             commit_latency: Duration::ZERO,
         }
     }
@@ -233,18 +277,12 @@ impl<M: Machine> GroupShell<M> {
     /// Writes the commit index, so that the replica is settled after a restart too. If a power cut
     /// undoes that, the replica learns the index from a leader.
     pub fn store_commit(&mut self) {
-        if let Some(write) = self.core.store_commit() {
-            // Fails only if the writer has stopped. It has then reported why, and the node is
-            // shutting down.
-            let _ = self.io.writer.submit(Request {
-                writes: vec![write],
-                sync: false,
-                done: None,
-            });
+        if let Some(write) = self.core.take_commit_write() {
+            self.io.submit_unsynced(write);
         }
     }
 
-    /// Ends the shell.
+    /// Drops the shell, and returns the replica without its IO.
     pub fn into_core(self) -> GroupCore<M> {
         self.core
     }
@@ -254,49 +292,36 @@ impl<M: Machine> GroupShell<M> {
         &self.core
     }
 
-    /// The core's status, plus the commit latency.
-    pub fn status(&self) -> Status {
-        let commit_latency = self.commit_latency;
-        let status = self.core.status();
-        Status {
-            commit_latency,
-            ..status
-        }
-    }
-
     /// Mutable access to the replica's Raft state and machine.
     pub fn core_mut(&mut self) -> &mut GroupCore<M> {
         &mut self.core
+    }
+
+    /// The replica's role, term and log positions, with the latest commit latency.
+    pub fn status(&self) -> Status {
+        Status {
+            commit_latency: self.commit_latency,
+            ..self.core.status()
+        }
     }
 
     /// Tells the core which members are unreachable, including those that never connected to this
     /// process. [`GroupShell::poll`] must follow.
     pub fn detect_unreachable_members(&mut self) {
         let peers = self.io.transport.peers();
-        let up = |member: NodeId| {
-            peers
-                .iter()
-                .any(|(node, state)| *node == member && state.is_up())
-        };
-        let members = self.core.members().iter().chain(self.core.learners());
-        let absent = members
-            .copied()
-            .filter(|member| *member != self.io.node && !up(*member));
-        for member in absent.collect::<Vec<_>>() {
-            self.core.handle(Event::PeerDown(member));
+        let members = [self.core.members(), self.core.learners()].concat();
+        for member in members {
+            if member != self.io.node && !is_peer_up(&peers, member) {
+                self.core.handle(Event::PeerDown(member));
+            }
         }
     }
 
-    /// Takes the next step towards the members in `goal`, like [`GroupCore::reconfigure`]. Only
-    /// adds nodes that are reachable and among `ready`. [`GroupShell::poll`] must follow.
+    /// On a leader: takes the next step towards the members in `goal`. Only adds nodes that are
+    /// reachable and among `ready`. [`GroupShell::poll`] must follow.
     pub fn reconfigure(&mut self, goal: &TargetMembers<'_>, ready: &[NodeId]) -> Reconfiguration {
         let peers = self.io.transport.peers();
-        let is_up = |node: NodeId| {
-            peers
-                .iter()
-                .any(|(peer, state)| *peer == node && state.is_up())
-        };
-        let may_join = |node: NodeId| ready.contains(&node) && is_up(node);
+        let may_join = |node: NodeId| ready.contains(&node) && is_peer_up(&peers, node);
         self.core.reconfigure(goal, &may_join)
     }
 
@@ -307,60 +332,65 @@ impl<M: Machine> GroupShell<M> {
 
     /// Proposes one entry whose payload is the concatenation of `parts`. `now_ms` is this node's
     /// clock.
+    ///
+    /// # Errors
+    /// Refuses the proposal if this replica is not the leader, if too many bytes are uncommitted,
+    /// or during a leader transfer.
     pub fn propose(&mut self, parts: &[Bytes], now_ms: u64) -> Result<(), ProposeError> {
         let time_ms = self.core.next_meta(now_ms).time_ms;
         self.propose_at(parts, time_ms)
     }
 
-    /// See [`GroupCore::propose_at`].
+    /// Proposes one entry whose payload is the concatenation of `parts`, with the timestamp
+    /// `time_ms`. That must be a time that [`GroupCore::next_meta`] has returned since the last
+    /// proposal.
+    ///
+    /// # Errors
+    /// Refuses the proposal if this replica is not the leader, if too many bytes are uncommitted,
+    /// or during a leader transfer.
     pub fn propose_at(&mut self, parts: &[Bytes], time_ms: u64) -> Result<(), ProposeError> {
         self.core.propose_at(parts, time_ms)?;
-        if self.timed.is_none() {
-            self.timed = Some((self.core.status().last_index, Instant::now()));
+        if self.timed_proposal.is_none() {
+            self.timed_proposal = Some(TimedProposal {
+                index: self.core.last_index(),
+                proposed_at: Instant::now(),
+            });
         }
         Ok(())
     }
 
-    /// Removes everything that the store holds of the group. The shell must not be used after it.
+    /// Removes everything that the store holds of the group. The shell must not be used afterwards.
     pub fn drop_group(&mut self) {
         self.core.options.disk_space.forget(self.group);
-        let writes = vec![Write::DropGroup { group: self.group }];
-        // Fails only if the writer has stopped. It has then reported why, and the node is shutting
-        // down.
-        let _ = self.io.writer.submit(Request {
-            writes,
-            sync: false,
-            done: None,
-        });
+        self.io
+            .submit_unsynced(Write::DropGroup { group: self.group });
     }
 
     /// Replaces this removed replica with a tombstone, and notifies `listener` when that is
     /// persisted. The shell must not be used afterwards.
     pub fn retire(&mut self, listener: Arc<dyn Persisted>) {
         self.core.options.disk_space.forget(self.group);
-        let writes = self.core.retire();
         let done = Done {
             listener,
             group: self.group,
             number: 0,
         };
-        // Fails only if the writer has stopped. It has then reported why, and the node is shutting
-        // down.
-        let _ = self.io.writer.submit(Request {
-            writes,
+        self.io.submit(Request {
+            writes: self.core.retire(),
             sync: true,
             done: Some(done),
         });
     }
 
-    /// Empties the replica, when [`GroupCore::must_discard_log`] says so. The shell must not be
-    /// used afterwards: the owner opens the replica again once its writes are done.
+    /// Empties the replica, to make room for a snapshot. The shell must not be used afterwards: the
+    /// owner opens the replica again once its writes are done.
+    ///
+    /// # Panics
+    /// Unless [`GroupCore::must_discard_log`] is true.
     pub fn discard_log(&mut self) {
         let writes = self.core.discard_log();
         METRICS.discarded_logs.inc();
-        // Fails only if the writer has stopped. It has then reported why, and the node is shutting
-        // down.
-        let _ = self.io.writer.submit(Request {
+        self.io.submit(Request {
             writes,
             sync: true,
             done: None,
@@ -376,74 +406,86 @@ impl<M: Machine> GroupShell<M> {
     }
 
     /// Performs the pending writes and sends, and moves all other effects into `out`.
+    ///
+    /// # Errors
+    /// Returns the replica's fatal error, if [`GroupCore::poll`] reports one. No effect is
+    /// performed then.
     pub fn poll(&mut self, out: &mut Vec<Output<M::Effect>>) -> Result<(), Error> {
         let was_repairing = self.core.is_repairing();
-        // The members that an old log names may have been replaced.
-        if was_repairing || (self.core.offer.is_some() && self.core.peers.is_survey_due()) {
-            self.core.set_other_nodes(
-                self.io
-                    .transport
-                    .peers()
-                    .into_iter()
-                    .map(|(node, _)| node)
-                    .collect(),
-            );
+        let is_survey_due =
+            self.core.oversized_snapshot.is_some() && self.core.peer_queries.is_survey_due();
+        if was_repairing || is_survey_due {
+            // The members that an old log names may have been replaced, so all nodes are asked.
+            let peers = self.io.transport.peers();
+            self.core
+                .set_other_nodes(peers.into_iter().map(|(node, _)| node).collect());
         }
+
         self.core.poll(&mut self.effects)?;
         if !was_repairing && self.core.is_repairing() {
             METRICS.repairs.inc();
         }
-        if let Some((index, proposed)) = self.timed
-            && self.core.status().applied >= index
+        self.measure_commit_latency();
+
+        let have_members_changed = self
+            .effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Members));
+        self.perform_effects(out);
+        self.start_read();
+        if have_members_changed {
+            // The core may not know yet that a new member is unreachable.
+            self.detect_unreachable_members();
+        }
+        Ok(())
+    }
+
+    /// Records the latency of the timed proposal, if that is applied by now.
+    fn measure_commit_latency(&mut self) {
+        if let Some(proposal) = self.timed_proposal
+            && self.core.applied >= proposal.index
         {
-            self.commit_latency = proposed.elapsed();
-            self.timed = None;
+            self.commit_latency = proposal.proposed_at.elapsed();
+            self.timed_proposal = None;
             METRICS.commit.observe(self.commit_latency);
         }
-        let mut changed = false;
-        let mut once_stored = Vec::new();
-        for effect in self.effects.drain(..) {
+    }
+
+    /// Performs the core's effects in their order, and moves those for the actor into `out`.
+    fn perform_effects(&mut self, out: &mut Vec<Output<M::Effect>>) {
+        let group = self.group;
+        let mut effects = std::mem::take(&mut self.effects);
+        // The acknowledgements that wait for the next write.
+        let mut acks = Vec::new();
+
+        for effect in effects.drain(..) {
             match effect {
                 Effect::Send { to, message } => {
                     // Ignore a failed send, because Raft retransmits lost messages.
-                    let _ = self.io.transport.send(to, envelope(self.group, message));
+                    let _ = self.io.transport.send(to, raft_envelope(group, message));
                 }
                 Effect::SendStored { to, message } => {
-                    once_stored.push((to, envelope(self.group, message)))
+                    acks.push((to, raft_envelope(group, message)));
                 }
                 Effect::Write {
                     writes,
                     sync,
                     number,
                 } => {
-                    let messages = std::mem::take(&mut once_stored);
                     let done = number.map(|number| Done {
-                        listener: if messages.is_empty() {
-                            self.listener.clone()
-                        } else {
-                            Arc::new(AckSender {
-                                messages,
-                                transport: self.io.transport.clone(),
-                                events: self.io.events.clone(),
-                            })
-                        },
-                        group: self.group,
+                        listener: self.write_listener(std::mem::take(&mut acks)),
+                        group,
                         number,
                     });
-                    // Fails only if the writer has stopped. It has then reported why, and the node
-                    // is shutting down.
-                    let _ = self.io.writer.submit(Request { writes, sync, done });
+                    self.io.submit(Request { writes, sync, done });
                 }
                 Effect::Machine(effect) => out.push(Output::Machine(effect)),
                 Effect::Restored => out.push(Output::Restored),
-                Effect::Members => {
-                    changed = true;
-                    out.push(Output::Members);
-                }
+                Effect::Members => out.push(Output::Members),
                 Effect::Role { role, term, leader } => {
                     // Stop measuring the commit latency: another leader may have replaced the timed
                     // entry.
-                    self.timed = None;
+                    self.timed_proposal = None;
                     if role == Role::Leader {
                         METRICS.elections.inc();
                     }
@@ -454,141 +496,70 @@ impl<M: Machine> GroupShell<M> {
                     message,
                     state,
                     live,
-                } => {
-                    let events = self.io.events.clone();
-                    let group = self.group;
-                    let store = self.io.store.clone();
-                    let generation = state.generation;
-                    let chunks = Box::new(parts(store.clone(), group, *state, live));
-                    let bodies =
-                        Box::new(move |wanted: &[_]| bodies(&*store, group, generation, wanted));
-                    let done = Box::new(move |result: Result<(), transport::SnapshotError>| {
-                        if let Err(error) = &result {
-                            tracing::debug!(group, to, %error, "snapshot not sent");
-                        }
-                        if let Err(transport::SnapshotError::Source(source)) = &result
-                            && let Some(error) = source.downcast_ref::<log::Error>()
-                        {
-                            events.report(group, Event::Damaged(error.clone().into()));
-                        }
-                        events.report(
-                            group,
-                            Event::SnapshotSent {
-                                to,
-                                ok: result.is_ok(),
-                            },
-                        );
-                    });
-                    self.io.transport.send_snapshot(
-                        to,
-                        OutgoingSnapshot {
-                            group,
-                            message,
-                            chunks,
-                            bodies,
-                            done,
-                        },
-                    );
-                }
+                } => self.send_snapshot(to, message, &state, live),
             }
         }
-        self.start_read();
-        if changed {
-            // The core may not know yet that a new member is unreachable.
-            self.detect_unreachable_members();
+        assert!(
+            acks.is_empty(),
+            "an acknowledgement is followed by the write that it waits for"
+        );
+
+        // Keep the buffer for the next poll.
+        self.effects = effects;
+    }
+
+    /// The listener that the writer notifies of a persisted write. It first sends the `acks` that
+    /// wait for that write.
+    fn write_listener(&self, acks: Vec<(NodeId, Envelope)>) -> Arc<dyn Persisted> {
+        if acks.is_empty() {
+            return self.listener.clone();
         }
-        Ok(())
+        Arc::new(AckSender {
+            messages: acks,
+            transport: self.io.transport.clone(),
+            events: self.io.events.clone(),
+        })
+    }
+
+    /// Starts the transfer of the stored snapshot that `state` describes, with the `live` entries,
+    /// to the node `to`. The group learns the result as [`Event::SnapshotSent`].
+    fn send_snapshot(
+        &self,
+        to: NodeId,
+        message: Bytes,
+        state: &ReplicaState,
+        live: Vec<Range<u64>>,
+    ) {
+        let group = self.group;
+        let source = SnapshotSource::new(self.io.store.clone(), group, state);
+        let events = self.io.events.clone();
+        let snapshot = OutgoingSnapshot {
+            group,
+            message,
+            chunks: Box::new(source.clone().into_parts(live)),
+            bodies: Box::new(move |wanted: &[_]| source.read_bodies(wanted)),
+            done: Box::new(move |result| report_transfer(&*events, group, to, result)),
+        };
+        self.io.transport.send_snapshot(to, snapshot);
     }
 }
 
-/// The stored snapshot's chunks, then the live entries in parts of bounded size.
-///
-/// An entry that was removed in the meantime is skipped: the log after the snapshot frees it on the
-/// receiver too.
-fn parts(
-    store: Arc<dyn LogStore>,
+/// Tells `group` how the transfer of its snapshot to the node `to` has ended. If a read of the
+/// store has failed, reports that damage first.
+fn report_transfer(
+    events: &dyn Events,
     group: GroupId,
-    state: ReplicaState,
-    live: Vec<Range<u64>>,
-) -> impl Iterator<Item = Result<SnapshotPart, transport::BoxError>> + Send {
-    let generation = state.generation;
-    let index = state.snapshot_index;
-    let chunk_store = store.clone();
-    let chunks = (0..state.snapshot_chunks).map(move |number| {
-        match chunk_store.snapshot_chunk(group, generation, index, number)? {
-            Some(chunk) => Ok(SnapshotPart::State(chunk)),
-            None => Err(format!("the snapshot at {index} was replaced by a newer one").into()),
-        }
-    });
-    let end_store = store.clone();
-    let mut live = live.into_iter().flatten();
-    let entries = std::iter::from_fn(move || {
-        let mut part = Vec::new();
-        let mut bytes = 0;
-        while bytes < SNAPSHOT_PART_BYTES {
-            let Some(index) = live.next() else { break };
-            match store.stripped_entry(group, generation, index) {
-                Ok(Some(stripped)) => {
-                    bytes += stripped.len();
-                    let encode = |Reference { offset, key }| BodyReference {
-                        offset,
-                        key: key.to_vec().into(),
-                    };
-                    let references = stripped.references.into_iter().map(encode).collect();
-                    part.push(transport::LogEntry {
-                        references,
-                        ..stripped.entry.into()
-                    });
-                }
-                Ok(None) => {}
-                Err(error) => return Some(Err(error.into())),
-            }
-        }
-        (!part.is_empty()).then(|| Ok(SnapshotPart::Entries(part)))
-    });
-    let end = std::iter::once_with(move || {
-        check_generation(&*end_store, group, generation)
-            .err()
-            .map(Err)
-    });
-    chunks.chain(entries).chain(end.flatten())
-}
-
-/// Reads the shared bodies that the receiver of a snapshot lacks.
-fn bodies(
-    store: &dyn LogStore,
-    group: GroupId,
-    generation: u32,
-    wanted: &[BodyPosition],
-) -> Result<Vec<Bytes>, transport::BoxError> {
-    let mut bodies = Vec::new();
-    for of_entry in wanted.chunk_by(|one, other| one.index == other.index) {
-        let entry = store.entry(group, generation, of_entry[0].index)?;
-        for BodyPosition { offset, len, .. } in of_entry {
-            let body = entry.as_ref().map(|entry| {
-                entry
-                    .data
-                    .get(*offset as usize..*offset as usize + *len as usize)
-            });
-            // Copied: a slice would keep the whole entry in memory.
-            bodies.push(Bytes::copy_from_slice(
-                body.unwrap_or(Some(&[]))
-                    .ok_or("a wanted body is outside its entry")?,
-            ));
-        }
+    to: NodeId,
+    result: Result<(), SnapshotError>,
+) {
+    if let Err(error) = &result {
+        tracing::debug!(group, to, %error, "snapshot not sent");
     }
-    check_generation(store, group, generation).map(|()| bodies)
-}
-
-/// Fails if a snapshot's generation was dropped during the transfer: its missing entries would be
-/// mistaken for freed ones.
-fn check_generation(
-    store: &dyn LogStore,
-    group: GroupId,
-    generation: u32,
-) -> Result<(), transport::BoxError> {
-    match store.state(group)? {
-        Some(state) if state.generation == generation && !state.removed => Ok(()),
-        _ => Err("this replica has since installed a snapshot from a peer, or was removed".into()),
+    if let Err(SnapshotError::Source(source)) = &result
+        && let Some(error) = source.downcast_ref::<log::Error>()
+    {
+        events.report(group, Event::Damaged(error.clone().into()));
     }
+    let ok = result.is_ok();
+    events.report(group, Event::SnapshotSent { to, ok });
 }

@@ -14,21 +14,22 @@
 //! All of this only changes when replicas campaign and which messages get lost, and Raft is safe
 //! with any choice of both. No replica is barred from leading: it may be the only one that can.
 
-use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
-use super::{ELECTION_TICKS, GroupCore};
+use super::{ELECTION_TICKS, GroupCore, is_majority};
 use crate::NodeId;
 use crate::machine::Machine;
 
 /// How long a sick leader has for handing over: the time after which a leader transfer is given up.
 const HANDOVER_TICKS: u32 = ELECTION_TICKS as u32;
-/// By so many ticks a sick replica campaigns later. The others have had several attempts by then.
+
+/// How many ticks later a sick replica campaigns. The other voters have had several attempts by
+/// then.
 pub(super) const CAMPAIGN_DELAY_TICKS: u64 = 2 * ELECTION_TICKS as u64;
 
 /// What a replica knows about sick disks.
 #[derive(Debug, Default)]
-pub(super) struct Sick {
+pub(super) struct Sickness {
     /// The cluster's nodes with a sick disk, whether or not they are members of this group.
     nodes: Vec<NodeId>,
     /// For how many ticks this replica has led although it should have given way.
@@ -38,13 +39,13 @@ pub(super) struct Sick {
 impl<M: Machine> GroupCore<M> {
     /// Whether the disk of `node` is known to be sick.
     pub fn is_sick(&self, node: NodeId) -> bool {
-        self.sick.nodes.contains(&node)
+        self.sickness.nodes.contains(&node)
     }
 
-    /// Whether this replica leads with a sick disk, and the other voters are able to elect a
-    /// healthy leader without it.
+    /// Whether this replica must give up its leadership: its disk is sick, and the other voters are
+    /// able to elect a healthy leader without it.
     pub fn must_give_way(&self) -> bool {
-        if !self.is_sick(self.node) || self.raw.raft.state != StateRole::Leader {
+        if !self.is_sick(self.node) || !self.is_raft_leader() {
             return false;
         }
         // A healthy voter that lags would lose the election, and needs this leader to catch up.
@@ -53,22 +54,22 @@ impl<M: Machine> GroupCore<M> {
             && self.can_elect_without(self.node, |voter| self.has_whole_log(voter))
     }
 
-    /// Handles [`Event::SickNodes`](super::Event::SickNodes).
+    /// Replaces the list of nodes with a sick disk, and adjusts the timers that depend on it.
     pub(super) fn set_sick_nodes(&mut self, nodes: Vec<NodeId>) {
-        if nodes == self.sick.nodes {
+        if nodes == self.sickness.nodes {
             return;
         }
-        let before = std::mem::replace(&mut self.sick.nodes, nodes);
+        let previously_sick = std::mem::replace(&mut self.sickness.nodes, nodes);
 
         // A leader has not waited for a sick follower, which may therefore lack entries or the
         // commit index.
-        for node in &before {
+        for node in &previously_sick {
             if *node != self.node && !self.is_sick(*node) {
                 self.probe_peer(*node);
             }
         }
 
-        if before.contains(&self.node) != self.is_sick(self.node) {
+        if previously_sick.contains(&self.node) != self.is_sick(self.node) {
             self.restart_election_timer();
         }
         self.watch_sick_leader();
@@ -84,18 +85,19 @@ impl<M: Machine> GroupCore<M> {
     fn can_elect_without(&self, left_out: NodeId, can_vote: impl Fn(NodeId) -> bool) -> bool {
         let mut voters = self.members.clone();
         voters.retain(|voter| *voter != left_out && !self.is_down(*voter) && can_vote(*voter));
-        2 * voters.len() > self.members.len() && voters.iter().any(|voter| !self.is_sick(*voter))
+        let has_healthy_voter = voters.iter().any(|voter| !self.is_sick(*voter));
+        is_majority(voters.len(), self.members.len()) && has_healthy_voter
     }
 
     /// Makes a leader step down that should have given way for [`HANDOVER_TICKS`]. Called at each
     /// tick of a leader.
     pub(super) fn step_down_if_overdue(&mut self) {
         if !self.must_give_way() {
-            self.sick.overdue_ticks = 0;
+            self.sickness.overdue_ticks = 0;
             return;
         }
-        self.sick.overdue_ticks += 1;
-        if self.sick.overdue_ticks < HANDOVER_TICKS {
+        self.sickness.overdue_ticks += 1;
+        if self.sickness.overdue_ticks < HANDOVER_TICKS {
             return;
         }
 
@@ -103,12 +105,12 @@ impl<M: Machine> GroupCore<M> {
             group = self.group,
             "a sick leader steps down without a transfer"
         );
-        self.sick.overdue_ticks = 0;
+        self.sickness.overdue_ticks = 0;
         // The term and the vote stay as they are, so there is nothing to write.
-        let term = self.raw.raft.term;
-        self.raw.raft.become_follower(term, raft::INVALID_ID);
+        let term = self.raw_node.raft.term;
+        self.raw_node.raft.become_follower(term, raft::INVALID_ID);
         self.restart_election_timer();
-        self.announces_step_down = true;
+        self.must_announce_step_down = true;
     }
 
     /// Starts the timeout after which a follower forgets a sick leader that is silent, unless one
@@ -122,10 +124,12 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Whether this replica drops an append, as a full mailbox would. The entries that wait for a
-    /// sick disk are in memory, and would otherwise raise the memory alarm, which blocks the
-    /// publishers of the whole cluster.
-    pub(super) fn sheds(&self, message: &Message) -> bool {
+    /// Whether `message` is an append that this replica must drop, as a full mailbox would, because
+    /// its disk is sick and the caches are full.
+    ///
+    /// The entries that wait for a sick disk are in memory. They would otherwise raise the memory
+    /// alarm, which blocks the publishers of the whole cluster.
+    pub(super) fn must_shed(&self, message: &Message) -> bool {
         self.is_sick(self.node)
             && message.get_msg_type() == MessageType::MsgAppend
             && !message.entries.is_empty()

@@ -9,9 +9,11 @@ use std::collections::BTreeMap;
 use super::ELECTION_TICKS;
 use crate::NodeId;
 
-/// For one election timeout, offers are repeated at each tick. A receiver that is only busy, or is
-/// making room, has usually finished by then.
+/// The number of failures after which the next offer still comes at the next tick. They last for
+/// one election timeout, in which a receiver that is only busy, or is making room, usually
+/// finishes.
 const PROMPT_RETRIES: u32 = ELECTION_TICKS as u32;
+
 /// The longest pause between two offers. It is the most that a member waits after it has got room.
 const PAUSE_TICKS_MAX: u32 = 5 * ELECTION_TICKS as u32;
 
@@ -21,6 +23,7 @@ pub(super) struct SnapshotRetries {
     members: BTreeMap<NodeId, Backoff>,
 }
 
+/// How long one member waits for its next snapshot.
 #[derive(Debug, Default)]
 struct Backoff {
     /// The transfers that have failed in a row.
@@ -37,9 +40,9 @@ impl SnapshotRetries {
             .is_none_or(|backoff| backoff.pause_ticks == 0)
     }
 
-    /// Starts a pause. It grows by one tick with each failure, so it stays short beside the time
-    /// that the member has waited.
-    pub(super) fn failed(&mut self, member: NodeId) {
+    /// Records a failed transfer to `member`, and starts a pause. The pause grows by one tick with
+    /// each failure, so it stays short compared with the time that the member has waited.
+    pub(super) fn record_failure(&mut self, member: NodeId) {
         let backoff = self.members.entry(member).or_default();
         backoff.failures = backoff.failures.saturating_add(1);
         backoff.pause_ticks = backoff
@@ -53,6 +56,7 @@ impl SnapshotRetries {
         self.members.remove(&member);
     }
 
+    /// Shortens all members' pauses by one tick.
     pub(super) fn tick(&mut self) {
         for backoff in self.members.values_mut() {
             backoff.pause_ticks = backoff.pause_ticks.saturating_sub(1);

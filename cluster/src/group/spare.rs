@@ -7,94 +7,109 @@
 //!
 //! The size is an estimate, because nobody keeps the sizes of single entries. A wrong estimate
 //! changes which group gives way first and how early. It cannot keep a large log on a disk that
-//! nears its alarm: see [`HIDDEN_PART`].
+//! nears its alarm: see [`SPARE_MIN_DIVISOR`].
 
-use raft::StateRole;
-
-use super::disk_space::Claim;
+use super::disk_space::SpareClaim;
 use super::{Effect, GroupCore};
 use crate::NodeId;
-use crate::log::Write;
 use crate::machine::Machine;
 
-/// At least one part in this many of a log counts as spare, even if the live messages could explain
-/// all of it. A log that is in truth all spare then gives way while an eighth of its size is left
-/// above the alarm's limit.
-const HIDDEN_PART: u64 = 16;
-/// Giving way must free more than the snapshot that it writes, by at least one block of a disk.
+/// At least the size of a log divided by this number counts as spare, even if the live messages
+/// could explain all of it. A log that is in truth all spare is then compacted while an eighth of
+/// its size is left above the alarm's limit.
+const SPARE_MIN_DIVISOR: u64 = 16;
+
+/// Removing spare entries must free more than the snapshot that it writes, by at least one block of
+/// a disk.
 const GAIN_BYTES_MIN: u64 = 4 << 10;
-/// A claim is renewed when it has changed by one part in this many, so that a busy group seldom
-/// takes the node's lock.
-const CHANGE_PART: u64 = 8;
-/// A reachable member that has not advanced during this many requests to give way is treated as
-/// absent. Requests are at least a tick apart, so it has had the time of an election timeout.
+
+/// A claim is renewed when it has changed by more than its size divided by this number, so that a
+/// busy group seldom takes the node's lock.
+const CLAIM_TOLERANCE_DIVISOR: u64 = 8;
+
+/// A reachable member that has not advanced during this many requests to remove spare entries is
+/// treated as absent. Requests are at least a tick apart, so it has had the time of an election
+/// timeout.
 const STALLED_REQUESTS_MAX: u32 = super::ELECTION_TICKS as u32;
 
 /// A replica's account of its spare entries.
 #[derive(Debug, Default)]
-pub(super) struct Spare {
-    compacted_live: CompactedLive,
+pub(super) struct SpareEntries {
+    compacted_live: CompactedLiveEntries,
     /// The claim that the node knows. `None` if it may know another one, or none.
-    claim: Option<Claim>,
-    /// The applied index and the compacted index at which the claim was last checked.
-    checked_at: (u64, u64),
-    /// The next poll must give way.
-    is_asked: bool,
-    /// The index for which the slowest member has last kept the log, and during how many requests
-    /// it has stayed there.
+    claim: Option<SpareClaim>,
+    /// The applied index at which the claim was last checked.
+    checked_applied_index: u64,
+    /// The compacted index at which the claim was last checked.
+    checked_compacted_index: u64,
+    /// The next poll must remove the spare entries.
+    is_removal_requested: bool,
+    /// The index after which the last removal kept the log for the slowest member.
     stalled_index: u64,
+    /// For how many requests in a row that member has stayed at `stalled_index`.
     stalled_requests: u32,
 }
 
 /// The live entries in the compacted part of the log.
 #[derive(Debug, Default)]
-struct CompactedLive {
-    /// The compacted index for which they were counted.
-    index: u64,
-    entries: u64,
-    /// Their size, if all live entries are of one size.
+struct CompactedLiveEntries {
+    /// The compacted index for which the entries were counted.
+    compacted_index: u64,
+    count: u64,
+    /// The size of the entries, estimated as if all live entries were of one size.
     bytes: u64,
 }
 
-impl Spare {
-    /// Notes the node's request to give way. The node has dropped the claim with it.
-    pub(super) fn ask(&mut self) {
-        self.is_asked = true;
+/// A reachable follower that can catch up from its leader's log.
+struct LogConsumer {
+    node: NodeId,
+    /// The index after which the follower needs the log.
+    needed_after: u64,
+}
+
+impl SpareEntries {
+    /// Notes the node's request to remove the spare entries. The node has dropped the claim with
+    /// that request.
+    pub(super) fn request_removal(&mut self) {
+        self.is_removal_requested = true;
         self.claim = None;
     }
 
     /// Notes that `count` entries in the compacted part of the log are no longer live.
     pub(super) fn note_freed(&mut self, count: u64) {
         let live = &mut self.compacted_live;
-        let left = live.entries.saturating_sub(count);
-        live.bytes = live.bytes / live.entries.max(1) * left;
-        live.entries = left;
+        let bytes_per_entry = live.bytes / live.count.max(1);
+        live.count = live.count.saturating_sub(count);
+        live.bytes = bytes_per_entry * live.count;
     }
 }
 
 impl<M: Machine> GroupCore<M> {
     /// Tells the node how much this replica could free, if that has changed.
     pub(super) fn claim_spare_entries(&mut self) {
-        let position = (self.applied, self.raw.store().state.compacted_index);
-        if self.spare.claim.is_some() && self.spare.checked_at == position {
+        let compacted_index = self.state().compacted_index;
+        let is_log_unchanged = self.spare.checked_applied_index == self.applied
+            && self.spare.checked_compacted_index == compacted_index;
+        if self.spare.claim.is_some() && is_log_unchanged {
             return;
         }
-        self.spare.checked_at = position;
+        self.spare.checked_applied_index = self.applied;
+        self.spare.checked_compacted_index = compacted_index;
         self.count_compacted_live();
 
         let bytes = self.spare_part_of(self.uncompacted_bytes());
-        let mut claim = Claim::default();
-        if bytes > self.snapshot_bytes + GAIN_BYTES_MIN {
-            claim = Claim {
-                bytes,
-                is_in_use: self.is_member_catching_up(),
-            };
-        }
-        let is_known = self.spare.claim.is_some_and(|known| {
-            known.is_in_use == claim.is_in_use
-                && known.bytes.abs_diff(claim.bytes) <= known.bytes / CHANGE_PART
+        let claim = if bytes > self.snapshot_bytes + GAIN_BYTES_MIN {
+            let is_in_use = self.is_member_catching_up();
+            SpareClaim { bytes, is_in_use }
+        } else {
+            SpareClaim::default()
+        };
+
+        let is_close_to_last_claim = self.spare.claim.is_some_and(|last| {
+            last.is_in_use == claim.is_in_use
+                && last.bytes.abs_diff(claim.bytes) <= last.bytes / CLAIM_TOLERANCE_DIVISOR
         });
-        if !is_known {
+        if !is_close_to_last_claim {
             self.spare.claim = Some(claim);
             self.options.disk_space.claim(self.group, claim);
         }
@@ -102,59 +117,57 @@ impl<M: Machine> GroupCore<M> {
 
     /// Takes a snapshot and removes the spare entries, if the node has asked for that.
     pub(super) fn remove_spare_entries(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        if !std::mem::take(&mut self.spare.is_asked) {
+        if !self.spare.is_removal_requested {
             return;
         }
-        let index = self.index_to_give_way_to();
+        self.spare.is_removal_requested = false;
+
+        let index = self.choose_spare_compaction_point();
         let mut writes = Vec::new();
         self.remove_freed(&mut writes, out);
-        if index > self.raw.store().state.compacted_index {
+        if index > self.state().compacted_index {
             tracing::debug!(
                 group = self.group,
                 index,
                 "the replica removes spare entries, because space is short"
             );
-            if self.applied > self.raw.store().state.snapshot_index {
-                self.store_snapshot(0, &mut writes);
+            if self.has_applied_since_snapshot() {
+                self.store_snapshot(&mut writes);
             }
             self.compact_to(index, &mut writes);
-            writes.push(Write::State {
-                group: self.group,
-                state: self.raw.store().state.clone(),
-            });
+            writes.push(self.state_write());
         }
         if !writes.is_empty() {
-            out.push(Effect::Write {
-                writes,
-                sync: false,
-                number: None,
-            });
+            out.push(Effect::unsynced_write(writes));
         }
     }
 
-    /// The index up to which giving way compacts the log. A leader keeps the last entries for the
-    /// members that follow it closely, which would otherwise need a snapshot each time.
-    fn index_to_give_way_to(&mut self) -> u64 {
+    /// Chooses the index up to which the log is compacted when space is short.
+    ///
+    /// A leader keeps the last entries for the members that follow it closely, which would
+    /// otherwise need a snapshot each time. It stops doing so for a member that has stalled.
+    fn choose_spare_compaction_point(&mut self) -> u64 {
         // raft-rs must not find entries compacted that it does not know to be persisted and
         // applied.
-        let log = &self.raw.raft.raft_log;
-        let mut index = self.applied.min(log.applied).min(log.persisted);
-        let settled_index = index;
+        let log = &self.raw_node.raft.raft_log;
+        let index_max = self.applied.min(log.applied).min(log.persisted);
 
         self.count_compacted_live();
-        let has_stalled = self.spare.stalled_requests >= STALLED_REQUESTS_MAX;
-        for (peer, held) in self.reachable_members_on_log() {
+        let has_waited_enough = self.spare.stalled_requests >= STALLED_REQUESTS_MAX;
+        let mut index = index_max;
+        for follower in self.log_consumers() {
             // The transport ends a snapshot's transfer if that stalls.
-            let is_stalled = has_stalled
-                && held == self.spare.stalled_index
-                && !self.is_receiving_snapshot(peer, held);
-            let is_close =
-                self.spare_part_of(self.log_bytes_after(held)) <= self.options.snapshot_log_bytes;
-            if is_close && !is_stalled {
-                index = index.min(held);
+            let is_stalled = has_waited_enough
+                && follower.needed_after == self.spare.stalled_index
+                && !self.is_receiving_snapshot(&follower);
+            let spare_bytes = self.spare_part_of(self.log_bytes_after(follower.needed_after));
+            let follows_closely = spare_bytes <= self.options.snapshot_log_bytes;
+            if follows_closely && !is_stalled {
+                index = index.min(follower.needed_after);
             }
         }
-        if index < settled_index && index == self.spare.stalled_index {
+
+        if index < index_max && index == self.spare.stalled_index {
             self.spare.stalled_requests = self.spare.stalled_requests.saturating_add(1);
         } else {
             self.spare.stalled_index = index;
@@ -163,79 +176,77 @@ impl<M: Machine> GroupCore<M> {
         index
     }
 
-    /// On a leader: the other members that are reachable and need no further snapshot, each with
-    /// the index after which it needs the log.
-    fn reachable_members_on_log(&self) -> Vec<(NodeId, u64)> {
-        let raft = &self.raw.raft;
-        if raft.state != StateRole::Leader {
-            return Vec::new();
+    /// The other members that are reachable and need no further snapshot. Empty unless this replica
+    /// is the leader.
+    fn log_consumers(&self) -> Vec<LogConsumer> {
+        let mut followers = Vec::new();
+        if !self.is_raft_leader() {
+            return followers;
         }
-        let reachable = raft
-            .prs()
-            .iter()
-            .filter(|(peer, _)| **peer != self.node && !self.is_down(**peer));
-        reachable
-            .filter_map(|(peer, progress)| Some((*peer, self.held_by(*peer, progress)?)))
-            .collect()
+        for (&node, progress) in self.raw_node.raft.prs().iter() {
+            if self.is_reachable_peer(node)
+                && let Some(needed_after) = self.log_needed_by(node, progress)
+            {
+                followers.push(LogConsumer { node, needed_after });
+            }
+        }
+        followers
     }
 
-    /// Whether `peer` needs the log after `held` because a snapshot at that index is on its way to
-    /// it.
-    fn is_receiving_snapshot(&self, peer: NodeId, held: u64) -> bool {
-        let matched = self
-            .raw
-            .raft
-            .prs()
-            .get(peer)
-            .map_or(0, |progress| progress.matched);
-        matched < held && self.snapshots_in_flight.contains_key(&peer)
+    /// Whether a snapshot is on its way to `follower`, which then needs the log after that
+    /// snapshot.
+    fn is_receiving_snapshot(&self, follower: &LogConsumer) -> bool {
+        self.matched_index(follower.node) < follower.needed_after
+            && self.snapshots_in_flight.contains_key(&follower.node)
     }
 
+    /// Whether a reachable follower is receiving a snapshot, or needs entries from before the
+    /// stored one.
     fn is_member_catching_up(&self) -> bool {
-        let snapshot_index = self.raw.store().state.snapshot_index;
-        let members = self.reachable_members_on_log();
-        members
-            .into_iter()
-            .any(|(peer, held)| held < snapshot_index || self.is_receiving_snapshot(peer, held))
+        let snapshot_index = self.state().snapshot_index;
+        self.log_consumers().iter().any(|follower| {
+            follower.needed_after < snapshot_index || self.is_receiving_snapshot(follower)
+        })
     }
 
-    /// The size of the applied entries after `index`, if all uncompacted entries are of one size.
+    /// Estimates the size of the applied entries after `index`, as if all uncompacted entries were
+    /// of one size.
     fn log_bytes_after(&self, index: u64) -> u64 {
-        let entries = self
-            .applied
-            .saturating_sub(self.raw.store().state.compacted_index)
-            .max(1);
-        self.uncompacted_bytes() / entries * self.applied.saturating_sub(index).min(entries)
+        let compacted_index = self.state().compacted_index;
+        let uncompacted_entries = self.applied.saturating_sub(compacted_index).max(1);
+        let bytes_per_entry = self.uncompacted_bytes() / uncompacted_entries;
+        let entries_after = self.applied.saturating_sub(index);
+        bytes_per_entry * entries_after.min(uncompacted_entries)
     }
 
-    /// How much of the last `log_bytes` of the applied log is spare.
+    /// Estimates how many of the last `log_bytes` of the applied log are spare.
     fn spare_part_of(&self, log_bytes: u64) -> u64 {
-        let uncompacted_live_bytes = self
-            .machine
-            .live_bytes()
-            .saturating_sub(self.spare.compacted_live.bytes);
-        log_bytes
-            .saturating_sub(uncompacted_live_bytes)
-            .max(log_bytes / HIDDEN_PART)
+        let live_bytes = self.machine.live_bytes();
+        let uncompacted_live_bytes = live_bytes.saturating_sub(self.spare.compacted_live.bytes);
+        let spare_bytes = log_bytes.saturating_sub(uncompacted_live_bytes);
+        spare_bytes.max(log_bytes / SPARE_MIN_DIVISOR)
     }
 
     /// Counts the live entries in the compacted part of the log, if that part has changed.
     fn count_compacted_live(&mut self) {
-        let index = self.raw.store().state.compacted_index;
-        if index == self.spare.compacted_live.index {
+        let compacted_index = self.state().compacted_index;
+        if compacted_index == self.spare.compacted_live.compacted_index {
             return;
         }
-        let mut all_entries = 0;
-        let mut entries = 0;
+
+        let mut live_count = 0;
+        let mut compacted_count = 0;
         for range in self.machine.live() {
-            all_entries += range.end - range.start;
-            entries += range.end.min(index + 1).saturating_sub(range.start);
+            live_count += range.end - range.start;
+            let compacted_end = range.end.min(compacted_index + 1);
+            compacted_count += compacted_end.saturating_sub(range.start);
         }
-        let bytes = self.machine.live_bytes() / all_entries.max(1) * entries;
-        self.spare.compacted_live = CompactedLive {
-            index,
-            entries,
-            bytes,
+
+        let bytes_per_entry = self.machine.live_bytes() / live_count.max(1);
+        self.spare.compacted_live = CompactedLiveEntries {
+            compacted_index,
+            count: compacted_count,
+            bytes: bytes_per_entry * compacted_count,
         };
     }
 }

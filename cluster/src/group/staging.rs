@@ -13,7 +13,7 @@
 //! that delivers the event to the replica.
 //!
 //! A queue's transfer never fills the disk. If the snapshot does not fit well above the alarm's
-//! limit, the replica is told, and may [discard](super::discard) its old log while the transfer
+//! limit, the replica is told, and may discard its old log while the transfer
 //! goes on. At that limit the transfer waits for the store to free space. If none comes, it goes
 //! on, because the group may need this replica in order to be drained. It is refused when the store
 //! would be left without room to work.
@@ -27,15 +27,16 @@
 //! once, for all groups.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::{Condvar, Mutex};
 use warren_proto::METADATA_GROUP;
 
-use super::compaction::REFERENCE_PART;
+use super::compaction::BODY_TO_REFERENCE_RATIO;
 use super::disk_space::Admission;
-use super::{DiskSpace, Event, Shortage, codec, snapshot_index};
+use super::{DiskSpace, Event, Shortage, codec};
 use crate::log::bodies::{BODY_LEN_MIN, BodyKey, Reference, Stripped, shared_len};
 use crate::log::writer::{Done, Persisted, Request, Submit};
 use crate::log::{LogEntry, LogStore, Write, body_position};
@@ -49,26 +50,49 @@ use crate::{GroupId, NodeId};
 /// wire.
 const WANTED_BYTES: usize = 2 << 20;
 
-/// A snapshot that was refused for its size is tried again when the disk can take one part in this
-/// many more of it.
-const RETRY_PART: u64 = 8;
+/// A snapshot that was refused for its size is tried again when the disk has room for the bytes
+/// that had arrived, plus those bytes divided by this number.
+const RETRY_MARGIN_DIVISOR: u64 = 8;
 
-/// What a node's transfers share.
+/// Why the receiver ends the transfer of a snapshot. In the messages, "it" is the snapshot or its
+/// sender.
+#[derive(Debug, thiserror::Error)]
+enum StagingError {
+    #[error("the disk has no room for it")]
+    NoRoom,
+    #[error("its entries do not ascend")]
+    EntriesOutOfOrder,
+    #[error("an entry has an unknown kind or invalid references")]
+    InvalidEntry,
+    #[error("it has not sent the wanted bodies")]
+    WrongBodyCount,
+    #[error("a body does not match its key")]
+    WrongBody,
+    #[error("the snapshot is not as long as its sender said")]
+    WrongLength,
+    #[error("the message announces no snapshot")]
+    NoAnnouncement,
+    #[error("the snapshot holds an entry above its own index")]
+    EntryBeyondSnapshot,
+}
+
+/// The state that all incoming snapshot transfers of a node share.
 #[derive(Default)]
 struct Transfers {
     next_generation: AtomicU32,
     disk_space: Arc<DiskSpace>,
     /// For each group whose last snapshot would have filled the disk: how many bytes of it had
     /// arrived.
-    refused: Mutex<BTreeMap<GroupId, u64>>,
+    refused_bytes: Mutex<BTreeMap<GroupId, u64>>,
     /// The groups whose first offer was refused for its shared bodies, and that have not got a
     /// snapshot since.
-    put_off: Mutex<BTreeSet<GroupId>>,
+    postponed_groups: Mutex<BTreeSet<GroupId>>,
     /// The groups that are receiving a snapshot.
-    groups: Mutex<BTreeSet<GroupId>>,
+    receiving_groups: Mutex<BTreeSet<GroupId>>,
     /// The bodies that a transfer has asked for, and has not stored yet.
-    asked: Mutex<BTreeSet<BodyKey>>,
-    answered: Condvar,
+    requested_bodies: Mutex<BTreeSet<BodyKey>>,
+    /// Wakes the waiting transfers when bodies have left `requested_bodies`.
+    bodies_released: Condvar,
 }
 
 /// Stages the snapshots that arrive at one node, at most one for each group at a time.
@@ -87,9 +111,8 @@ impl SnapshotStager {
         disk_space: Arc<DiskSpace>,
         incarnation: u64,
     ) -> Self {
-        let next_generation = AtomicU32::new(first_generation(incarnation));
         let transfers = Transfers {
-            next_generation,
+            next_generation: AtomicU32::new(first_generation(incarnation)),
             disk_space,
             ..Transfers::default()
         };
@@ -105,7 +128,7 @@ impl SnapshotStager {
     /// [`Event::SnapshotStaged`] when the whole snapshot is persisted.
     ///
     /// # Errors
-    /// If the group is already receiving a snapshot, or if this one is known not to fit.
+    /// Refuses the snapshot if the group is already receiving one, or if it is known not to fit.
     pub fn begin(
         &self,
         from: NodeId,
@@ -113,18 +136,22 @@ impl SnapshotStager {
         deliver: impl Fn(Event) + Send + 'static,
     ) -> Result<Box<dyn SnapshotSink>, Refused> {
         let SnapshotOffer { group, message } = offer;
-        if !lock(&self.transfers.groups).insert(group) {
-            return Err(Refused(format!(
-                "a snapshot of group {group} is under way already"
-            )));
+        let transfers = &self.transfers;
+        let is_only_transfer = transfers.receiving_groups.lock().insert(group);
+        if !is_only_transfer {
+            let reason = format!("a snapshot of group {group} is under way already");
+            return Err(Refused(reason));
         }
         tracing::debug!(group, from, "receiving a snapshot");
-        let mut staging = Box::new(Staging {
+
+        // The sender puts its estimate of the size into a field that Raft uses only in responses.
+        let announcement = codec::decode(message.clone());
+        let announced_bytes = announcement.map_or(0, |decoded| decoded.message.reject_hint);
+        let mut sink = Box::new(StagingSink {
             group,
-            generation: self.transfers.unused_generation(&*self.store, group),
+            generation: transfers.unused_generation(&*self.store, group),
             empty_generation: None,
-            announced_bytes: codec::decode(message.clone())
-                .map_or(0, |decoded| decoded.message.reject_hint),
+            announced_bytes,
             written_bytes: 0,
             message,
             chunks: Vec::new(),
@@ -132,69 +159,73 @@ impl SnapshotStager {
             last_entry_index: 0,
             writer: self.writer.clone(),
             store: self.store.clone(),
-            transfers: self.transfers.clone(),
-            lacking: VecDeque::new(),
-            asked: Vec::new(),
+            transfers: transfers.clone(),
+            lacking_bodies: VecDeque::new(),
+            requested_bodies: Vec::new(),
             deliver: Box::new(deliver),
             is_complete: false,
         });
-        if self
-            .transfers
-            .is_still_too_large(group, staging.announced_bytes)
-        {
-            staging.report_shortage(true);
-            return Err(Refused(format!(
-                "the disk has no room for a snapshot of group {group}"
-            )));
+
+        if transfers.is_still_too_large(group, announced_bytes) {
+            sink.report_refusal();
+            let reason = format!("the disk has no room for a snapshot of group {group}");
+            return Err(Refused(reason));
         }
-        if !self
-            .transfers
+        if !transfers
             .disk_space
-            .fits_beside_log(staging.expected_shared_bytes())
-            && lock(&self.transfers.put_off).insert(group)
+            .fits_beside_log(sink.expected_shared_bytes())
         {
-            staging.report_shortage(true);
-            return Err(Refused(format!(
-                "the node first makes room for a snapshot of group {group}"
-            )));
+            let is_first_offer = transfers.postponed_groups.lock().insert(group);
+            if is_first_offer {
+                sink.report_refusal();
+                let reason = format!("the node first makes room for a snapshot of group {group}");
+                return Err(Refused(reason));
+            }
         }
-        Ok(staging)
+        Ok(sink)
     }
 }
 
 impl Transfers {
+    /// Takes the next generation number under which `group` has nothing stored.
     fn unused_generation(&self, store: &dyn LogStore, group: GroupId) -> u32 {
-        let current = generation_in_use(store, group);
-        let stored = store.generations(group).unwrap_or_default();
+        let current_generation = generation_in_use(store, group);
+        let stored_generations = store.generations(group).unwrap_or_default();
         loop {
             let generation = self.next_generation.fetch_add(1, Ordering::Relaxed);
-            if Some(generation) != current && !stored.contains(&generation) {
+            if Some(generation) != current_generation && !stored_generations.contains(&generation) {
                 return generation;
             }
         }
     }
 
     /// Whether the group's last snapshot did not fit, and the next one would only fill the disk
-    /// again. The announced size alone does not show that, because it is an estimate.
+    /// again. The announced size alone does not show that, because it is an estimate. Forgets the
+    /// last refusal once there is room.
     fn is_still_too_large(&self, group: GroupId, announced_bytes: u64) -> bool {
-        let mut refused = lock(&self.refused);
-        let Some(&arrived_bytes) = refused.get(&group) else {
+        let mut refused_bytes = self.refused_bytes.lock();
+        let Some(&arrived_bytes) = refused_bytes.get(&group) else {
             return false;
         };
-        let needed_bytes = announced_bytes.min(arrived_bytes + arrived_bytes / RETRY_PART);
+
+        let margin_bytes = arrived_bytes / RETRY_MARGIN_DIVISOR;
+        let needed_bytes = announced_bytes.min(arrived_bytes + margin_bytes);
         if needed_bytes > self.disk_space.usable_bytes() {
             return true;
         }
-        refused.remove(&group);
+        refused_bytes.remove(&group);
         false
     }
 }
 
-/// The number from which an incarnation counts the generations that it stages: its time in seconds.
-/// So a lower number is from an earlier incarnation. A higher one can be too, if that one has
-/// staged more than one snapshot per second.
+/// The first generation number that an incarnation uses for staged snapshots: its time in seconds.
+///
+/// So a lower number is from an earlier incarnation. A higher one can be too, if that incarnation
+/// has staged more than one snapshot per second.
 pub(super) fn first_generation(incarnation: u64) -> u32 {
-    u32::try_from(incarnation / 1_000 % u64::from(u32::MAX)).map_or(1, |seconds| seconds.max(1))
+    let seconds = incarnation / 1_000 % u64::from(u32::MAX);
+    // Generation 0 is that of a replica's first log.
+    (seconds as u32).max(1)
 }
 
 /// Drops the snapshots that earlier incarnations have staged and not installed. No replica of the
@@ -202,14 +233,17 @@ pub(super) fn first_generation(incarnation: u64) -> u32 {
 ///
 /// A replica does the same when it is opened, but a node whose disk is full needs the space before
 /// that.
+///
+/// # Errors
+/// Fails if the store cannot list its groups and generations, or cannot be written.
 pub fn drop_staged(store: &dyn LogStore) -> Result<(), crate::log::Error> {
     let mut writes = Vec::new();
     for group in store.groups()? {
-        let Some(in_use) = generation_in_use(store, group) else {
+        let Some(current_generation) = generation_in_use(store, group) else {
             continue;
         };
         for generation in store.generations(group)? {
-            if generation != in_use {
+            if generation != current_generation {
                 writes.push(Write::DropGeneration { group, generation });
             }
         }
@@ -220,23 +254,28 @@ pub fn drop_staged(store: &dyn LogStore) -> Result<(), crate::log::Error> {
     store.write(&writes, true)
 }
 
-fn lock<T>(shared: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
+/// The generation of the group's log. `None` if the replica's state is not stored, or cannot be
+/// read.
+fn generation_in_use(store: &dyn LogStore, group: GroupId) -> Option<u32> {
+    let state = store.state(group).ok().flatten()?;
+    Some(state.generation)
 }
 
-fn generation_in_use(store: &dyn LogStore, group: GroupId) -> Option<u32> {
-    store
-        .state(group)
-        .ok()
-        .flatten()
-        .map(|state| state.generation)
+/// A shared body that a staged entry refers to.
+#[derive(Clone, Copy)]
+struct EntryBody {
+    /// The index of the entry.
+    index: u64,
+    reference: Reference,
 }
 
 /// The sink that writes one incoming snapshot to the store.
-struct Staging {
+struct StagingSink {
     group: GroupId,
+    /// The generation under which the snapshot is written.
     generation: u32,
-    /// See [`Shortage::generation`]. `None` until room is short.
+    /// The generation that the replica would use for its empty log, if it discarded the old one.
+    /// `None` until room is short.
     empty_generation: Option<u32>,
     /// The sender's estimate of the snapshot's size. Release 0.1.0 sends 0.
     announced_bytes: u64,
@@ -251,24 +290,27 @@ struct Staging {
     writer: Arc<dyn Submit>,
     store: Arc<dyn LogStore>,
     transfers: Arc<Transfers>,
-    /// The bodies that the node lacked when their entries were staged, each with its entry's index.
-    lacking: VecDeque<(u64, Reference)>,
-    /// Those that this transfer waits for.
-    asked: Vec<(u64, Reference)>,
+    /// The bodies that the node lacked when their entries were staged, and that this transfer has
+    /// not asked for yet.
+    lacking_bodies: VecDeque<EntryBody>,
+    /// The bodies that this transfer has asked for, and waits for.
+    requested_bodies: Vec<EntryBody>,
     /// Hands an event to the replica.
     deliver: Box<dyn Fn(Event) + Send>,
     /// The replica was told that the snapshot is staged.
     is_complete: bool,
 }
 
-impl Staging {
+impl StagingSink {
     /// Submits `writes` and blocks until they are synced, so that at most one part of the transfer
     /// is queued in memory.
     fn write(&mut self, writes: Vec<Write>) -> Result<(), BoxError> {
-        self.make_room(writes.iter().map(|write| write.len() as u64).sum())?;
-        let synced = Arc::new(Synced::default());
+        let bytes = writes.iter().map(|write| write.len() as u64).sum();
+        self.reserve_space(bytes)?;
+
+        let waiter = Arc::new(SyncWaiter::default());
         let done = Done {
-            listener: synced.clone(),
+            listener: waiter.clone(),
             group: self.group,
             number: 0,
         };
@@ -277,38 +319,41 @@ impl Staging {
             sync: true,
             done: Some(done),
         })?;
-        synced.wait();
+        waiter.wait();
         Ok(())
     }
 
-    /// A guess of the size of the snapshot's shared bodies: that of the old log's, as far as the
+    /// Estimates the size of the snapshot's shared bodies: that of the old log's, as far as the
     /// announced size allows.
     fn expected_shared_bytes(&self) -> u64 {
         let Some(generation) = generation_in_use(&*self.store, self.group) else {
             return 0;
         };
         let old_bytes = self.store.shared_bytes(self.group, generation);
-        old_bytes.min(self.announced_bytes.saturating_mul(REFERENCE_PART))
+        old_bytes.min(self.announced_bytes.saturating_mul(BODY_TO_REFERENCE_RATIO))
     }
 
-    /// Returns when `bytes` more may be written, or fails if they would fill the disk.
-    fn make_room(&mut self, bytes: u64) -> Result<(), BoxError> {
+    /// Blocks until `bytes` more may be written, and counts them. Fails if they would fill the
+    /// disk. Tells the replica whenever room is short.
+    fn reserve_space(&mut self, bytes: u64) -> Result<(), StagingError> {
         if self.group == METADATA_GROUP {
             // Without its metadata, the node would open no other replica, and so free nothing.
             self.written_bytes += bytes;
             return Ok(());
         }
+
         let disk_space = self.transfers.disk_space.clone();
         let remaining_bytes = self
             .announced_bytes
             .saturating_sub(self.written_bytes)
             .max(bytes);
+        if !disk_space.fits_beside_log(remaining_bytes) {
+            self.report_shortage();
+        }
+
         // A snapshot that is no more than a peer link has on the wire is within the alarm's margin
         // for such writes.
         let can_wait = self.written_bytes + remaining_bytes > WANTED_BYTES as u64;
-        if !disk_space.fits_beside_log(remaining_bytes) {
-            self.report_shortage(false);
-        }
         loop {
             match disk_space.admit(bytes, can_wait) {
                 Admission::Granted => {
@@ -316,44 +361,128 @@ impl Staging {
                     return Ok(());
                 }
                 Admission::Wait => {
-                    disk_space.pause(bytes);
+                    disk_space.wait_for_space(bytes);
                     // The peers may not have been ready to confirm anything at the last report.
-                    self.report_shortage(false);
+                    self.report_shortage();
                 }
                 Admission::Refused => {
                     tracing::warn!(
                         group = self.group,
                         "the disk has no room for a snapshot: the replica stays behind"
                     );
-                    lock(&self.transfers.refused).insert(self.group, self.written_bytes + bytes);
-                    self.report_shortage(true);
-                    return Err("the disk has no room for it".into());
+                    let arrived_bytes = self.written_bytes + bytes;
+                    self.transfers
+                        .refused_bytes
+                        .lock()
+                        .insert(self.group, arrived_bytes);
+                    self.report_refusal();
+                    return Err(StagingError::NoRoom);
                 }
             }
         }
     }
 
-    fn report_shortage(&mut self, is_refused: bool) {
-        let unused = || self.transfers.unused_generation(&*self.store, self.group);
-        let generation = *self.empty_generation.get_or_insert_with(unused);
+    /// Tells the replica that room is short, while the transfer goes on.
+    fn report_shortage(&mut self) {
+        let shortage = self.describe_shortage();
+        (self.deliver)(Event::SnapshotLacksRoom(Box::new(shortage)));
+    }
+
+    /// Tells the replica that the transfer has ended for lack of room.
+    fn report_refusal(&mut self) {
         let shortage = Shortage {
-            message: self.message.clone(),
-            generation,
-            is_refused,
+            is_refused: true,
+            ..self.describe_shortage()
         };
         (self.deliver)(Event::SnapshotLacksRoom(Box::new(shortage)));
     }
 
-    fn end_asking(&mut self) {
-        let mut asked = lock(&self.transfers.asked);
-        self.asked
-            .drain(..)
-            .for_each(|(_, reference)| _ = asked.remove(&reference.key));
-        self.transfers.answered.notify_all();
+    /// Returns the report of a shortage. The first call takes a generation for the empty log.
+    fn describe_shortage(&mut self) -> Shortage {
+        let generation = *self
+            .empty_generation
+            .get_or_insert_with(|| self.transfers.unused_generation(&*self.store, self.group));
+        Shortage {
+            message: self.message.clone(),
+            generation,
+            is_refused: false,
+        }
+    }
+
+    /// Moves about [`WANTED_BYTES`] of the lacking bodies to this transfer's requests, and adds
+    /// them to `requested_by_node`.
+    ///
+    /// A body that has been requested already goes to the back of the queue. One that the store has
+    /// got meanwhile is dropped.
+    fn choose_bodies_to_request(&mut self, requested_by_node: &mut BTreeSet<BodyKey>) {
+        let mut bytes = 0;
+        let mut pending_bodies = Vec::new();
+        while bytes < WANTED_BYTES {
+            let Some(body) = self.lacking_bodies.pop_front() else {
+                break;
+            };
+            let key = body.reference.key;
+            if requested_by_node.contains(&key) {
+                pending_bodies.push(body);
+            } else if !self.store.has_body(&key) {
+                bytes += body.reference.range().len();
+                requested_by_node.insert(key);
+                self.requested_bodies.push(body);
+            }
+        }
+        self.lacking_bodies.extend(pending_bodies);
+    }
+
+    /// Ends this transfer's requests for bodies, and wakes the transfers that wait for them.
+    fn release_requested_bodies(&mut self) {
+        let mut requested_by_node = self.transfers.requested_bodies.lock();
+        for body in self.requested_bodies.drain(..) {
+            requested_by_node.remove(&body.reference.key);
+        }
+        self.transfers.bodies_released.notify_all();
+    }
+
+    /// Returns the write for the `data` that the sender has sent for a requested `body`.
+    fn body_write(&self, body: EntryBody, data: Bytes) -> Result<Write, StagingError> {
+        if data.is_empty() {
+            // The sender has removed the entry. The log after the snapshot frees it here too.
+            let indexes = body.index..body.index + 1;
+            return Ok(Write::Remove {
+                group: self.group,
+                generation: self.generation,
+                ranges: vec![indexes],
+            });
+        }
+        if !body.reference.names(&data) {
+            return Err(StagingError::WrongBody);
+        }
+        Ok(Write::Body {
+            group: self.group,
+            key: body.reference.key,
+            data,
+            holes: Vec::new(),
+        })
+    }
+
+    /// Checks that everything has arrived that the sender says it has sent. Returns the index of
+    /// the snapshot.
+    fn check_complete(&self, end: &SnapshotEnd) -> Result<u64, StagingError> {
+        let state_len: u64 = self.chunks.iter().map(|chunk| chunk.len() as u64).sum();
+        let lacks_bodies = !self.lacking_bodies.is_empty() || !self.requested_bodies.is_empty();
+        if state_len != end.state_len || self.entry_count != end.entry_count || lacks_bodies {
+            return Err(StagingError::WrongLength);
+        }
+
+        let snapshot_index =
+            codec::announced_snapshot_index(&self.message).ok_or(StagingError::NoAnnouncement)?;
+        if self.last_entry_index > snapshot_index {
+            return Err(StagingError::EntryBeyondSnapshot);
+        }
+        Ok(snapshot_index)
     }
 }
 
-impl SnapshotSink for Staging {
+impl SnapshotSink for StagingSink {
     fn state(&mut self, chunk: Bytes) -> Result<(), BoxError> {
         // Copied: the chunk may be a slice of a larger receive buffer.
         self.chunks.push(Bytes::copy_from_slice(&chunk));
@@ -362,20 +491,19 @@ impl SnapshotSink for Staging {
 
     fn entries(&mut self, entries: Vec<transport::LogEntry>) -> Result<(), BoxError> {
         let mut writes = Vec::with_capacity(entries.len());
-        let mut held = Vec::new();
+        let mut bodies = Vec::new();
         for entry in entries {
-            if entry.index <= std::mem::replace(&mut self.last_entry_index, entry.index) {
-                return Err("its entries do not ascend".into());
+            let index = entry.index;
+            if index <= self.last_entry_index {
+                return Err(StagingError::EntriesOutOfOrder.into());
             }
+            self.last_entry_index = index;
             self.entry_count += 1;
-            let stripped =
-                decode(entry).ok_or("an entry has an unknown kind or invalid references")?;
-            held.extend(
-                stripped
-                    .references
-                    .iter()
-                    .map(|reference| (stripped.entry.index, *reference)),
-            );
+
+            let stripped = decode_stripped(entry).ok_or(StagingError::InvalidEntry)?;
+            for &reference in &stripped.references {
+                bodies.push(EntryBody { index, reference });
+            }
             writes.push(Write::AppendStripped {
                 group: self.group,
                 generation: self.generation,
@@ -383,88 +511,52 @@ impl SnapshotSink for Staging {
             });
         }
         self.write(writes)?;
-        self.lacking.extend(
-            held.into_iter()
-                .filter(|(_, reference)| !self.store.has_body(&reference.key)),
-        );
+
+        // The entries hold their bodies from now on, so one that the store has cannot be freed.
+        for body in bodies {
+            if !self.store.has_body(&body.reference.key) {
+                self.lacking_bodies.push_back(body);
+            }
+        }
         Ok(())
     }
 
     fn wanted(&mut self) -> Vec<BodyPosition> {
-        let mut asked = lock(&self.transfers.asked);
+        let transfers = self.transfers.clone();
+        let mut requested_by_node = transfers.requested_bodies.lock();
         loop {
-            let mut bytes = 0;
-            let mut of_others = Vec::new();
-            while bytes < WANTED_BYTES
-                && let Some(next @ (_, reference)) = self.lacking.pop_front()
-            {
-                if asked.contains(&reference.key) {
-                    of_others.push(next);
-                } else if !self.store.has_body(&reference.key) {
-                    bytes += reference.range().len();
-                    asked.insert(reference.key);
-                    self.asked.push(next);
-                }
+            self.choose_bodies_to_request(&mut requested_by_node);
+            if !self.requested_bodies.is_empty() || self.lacking_bodies.is_empty() {
+                break;
             }
-            self.lacking.extend(of_others);
-            if !self.asked.is_empty() || self.lacking.is_empty() {
-                return self
-                    .asked
-                    .iter()
-                    .map(|(index, reference)| body_position(*index, reference.range()))
-                    .collect();
-            }
-            // This transfer has asked for nothing, so no other waits for it.
-            asked = self
-                .transfers
-                .answered
-                .wait(asked)
-                .unwrap_or_else(PoisonError::into_inner);
+            // Other transfers have asked for all that this one lacks. It has asked for nothing, so
+            // none of them waits for it, and waiting cannot deadlock.
+            transfers.bodies_released.wait(&mut requested_by_node);
         }
+
+        self.requested_bodies
+            .iter()
+            .map(|body| body_position(body.index, body.reference.range()))
+            .collect()
     }
 
     fn bodies(&mut self, bodies: Vec<Bytes>) -> Result<(), BoxError> {
-        if bodies.len() != self.asked.len() {
-            return Err("it has not sent the wanted bodies".into());
+        if bodies.len() != self.requested_bodies.len() {
+            return Err(StagingError::WrongBodyCount.into());
         }
-        let group = self.group;
-        let generation = self.generation;
-        let writes = self
-            .asked
-            .iter()
-            .zip(bodies)
-            .map(|((index, reference), data)| match data.is_empty() {
-                // The log after the snapshot frees this entry here too.
-                true => Ok(Write::Remove {
-                    group,
-                    generation,
-                    ranges: std::iter::once(*index..index + 1).collect(),
-                }),
-                false if reference.names(&data) => Ok(Write::Body {
-                    group,
-                    key: reference.key,
-                    data,
-                    holes: Vec::new(),
-                }),
-                false => Err("a body does not match its key"),
-            });
-        let writes = writes.collect::<Result<_, _>>()?;
+
+        let mut writes = Vec::with_capacity(bodies.len());
+        for (body, data) in self.requested_bodies.iter().zip(bodies) {
+            writes.push(self.body_write(*body, data)?);
+        }
         self.write(writes)?;
-        self.end_asking();
+        self.release_requested_bodies();
         Ok(())
     }
 
     fn finish(mut self: Box<Self>, end: SnapshotEnd) -> Result<(), BoxError> {
-        let state_len: u64 = self.chunks.iter().map(|chunk| chunk.len() as u64).sum();
-        let lacks_bodies = !self.lacking.is_empty() || !self.asked.is_empty();
-        if state_len != end.state_len || self.entry_count != end.entry_count || lacks_bodies {
-            return Err("the snapshot is not as long as its sender said".into());
-        }
-        let snapshot_index =
-            snapshot_index(&self.message).ok_or("the message announces no snapshot")?;
-        if self.last_entry_index > snapshot_index {
-            return Err("the snapshot holds an entry above its own index".into());
-        }
+        let snapshot_index = self.check_complete(&end)?;
+
         let chunks = std::mem::take(&mut self.chunks);
         let chunk_count = u32::try_from(chunks.len())?;
         for (number, data) in (0..).zip(chunks) {
@@ -476,11 +568,11 @@ impl SnapshotSink for Staging {
                 data,
             }])?;
         }
+
         self.is_complete = true;
-        lock(&self.transfers.put_off).remove(&self.group);
-        let message = self.message.clone();
+        self.transfers.postponed_groups.lock().remove(&self.group);
         (self.deliver)(Event::SnapshotStaged {
-            message,
+            message: self.message.clone(),
             generation: self.generation,
             chunks: chunk_count,
         });
@@ -488,46 +580,12 @@ impl SnapshotSink for Staging {
     }
 }
 
-/// `None` unless the bodies ascend, lie within the data, and make an entry of a possible size.
-fn decode(entry: transport::LogEntry) -> Option<Stripped> {
-    let transport::LogEntry {
-        index,
-        term,
-        kind,
-        data,
-        references,
-    } = entry;
-    let references = references.iter().map(|sent| {
-        Some(Reference {
-            offset: sent.offset,
-            key: sent.key[..].try_into().ok()?,
-        })
-    });
-    let references: Vec<_> = references.collect::<Option<_>>()?;
-    let follows = |end, body: std::ops::Range<usize>| {
-        (end <= body.start && body.len() >= BODY_LEN_MIN).then_some(body.end)
-    };
-    let end = references
-        .iter()
-        .map(Reference::range)
-        .try_fold(0, follows)?;
-    let is_valid = index < u64::MAX
-        && (end..=PAYLOAD_LEN_MAX).contains(&(data.len() + shared_len(&references)));
-    is_valid.then_some(Stripped {
-        entry: LogEntry {
-            index,
-            term,
-            kind: kind.try_into().ok()?,
-            data,
-        },
-        references,
-    })
-}
-
-impl Drop for Staging {
+impl Drop for StagingSink {
+    /// Ends the transfer, and deletes what an incomplete one has written.
     fn drop(&mut self) {
-        self.end_asking();
-        lock(&self.transfers.groups).remove(&self.group);
+        self.release_requested_bodies();
+        self.transfers.receiving_groups.lock().remove(&self.group);
+
         let is_in_use = generation_in_use(&*self.store, self.group) == Some(self.generation);
         if !self.is_complete && self.written_bytes > 0 && !is_in_use {
             let writes = vec![Write::DropGeneration {
@@ -545,28 +603,58 @@ impl Drop for Staging {
     }
 }
 
-/// Lets a thread wait until the log writer has synced a request.
-#[derive(Default)]
-struct Synced {
-    is_done: Mutex<bool>,
-    wake: Condvar,
+/// Converts an entry of a snapshot, which has references in place of its shared bodies. Returns
+/// `None` unless the bodies ascend, lie within the whole entry, and give it a possible size.
+fn decode_stripped(entry: transport::LogEntry) -> Option<Stripped> {
+    let mut references = Vec::new();
+    let mut bodies_end = 0;
+    for encoded in &entry.references {
+        let reference = Reference {
+            offset: encoded.offset,
+            key: encoded.key[..].try_into().ok()?,
+        };
+        let body = reference.range();
+        if body.start < bodies_end || body.len() < BODY_LEN_MIN {
+            return None;
+        }
+        bodies_end = body.end;
+        references.push(reference);
+    }
+
+    let whole_len = entry.data.len() + shared_len(&references);
+    if entry.index == u64::MAX || whole_len < bodies_end || whole_len > PAYLOAD_LEN_MAX {
+        return None;
+    }
+
+    let entry = LogEntry {
+        index: entry.index,
+        term: entry.term,
+        kind: entry.kind.try_into().ok()?,
+        data: entry.data,
+    };
+    Some(Stripped { entry, references })
 }
 
-impl Synced {
+/// Lets a thread wait until the log writer has synced a request.
+#[derive(Default)]
+struct SyncWaiter {
+    is_synced: Mutex<bool>,
+    has_changed: Condvar,
+}
+
+impl SyncWaiter {
+    /// Blocks until the writer has reported the request as persisted.
     fn wait(&self) {
-        let mut is_done = self.is_done.lock().unwrap_or_else(PoisonError::into_inner);
-        while !*is_done {
-            is_done = self
-                .wake
-                .wait(is_done)
-                .unwrap_or_else(PoisonError::into_inner);
+        let mut is_synced = self.is_synced.lock();
+        while !*is_synced {
+            self.has_changed.wait(&mut is_synced);
         }
     }
 }
 
-impl Persisted for Synced {
+impl Persisted for SyncWaiter {
     fn persisted(&self, _: GroupId, _: u64) {
-        *self.is_done.lock().unwrap_or_else(PoisonError::into_inner) = true;
-        self.wake.notify_one();
+        *self.is_synced.lock() = true;
+        self.has_changed.notify_one();
     }
 }

@@ -14,32 +14,36 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 
 use bytes::Bytes;
-use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
+use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use warren_proto::transport::LogSummary;
 
 use super::codec::{self, EntryId};
 use super::read_ahead::ReadAhead;
 use super::snapshot_retries::SnapshotRetries;
-use super::terms;
 use super::types::{Cache, Error, Options};
-use crate::GroupId;
+use super::{entry, terms};
 use crate::log::reader::Read;
-use crate::log::{LogEntry, LogStore, ReplicaState};
+use crate::log::{self, LogEntry, LogStore, ReplicaState};
+use crate::{GroupId, NodeId};
 
 /// The capacity of the cache for single entries read from the store.
-const READ_CACHE_ENTRIES: usize = 8;
+const SINGLE_READS_MAX: usize = 8;
+
+/// The size limit for the cache of single entries, in bytes. Its newest entry is kept even if it is
+/// larger.
+const SINGLE_READS_BYTES_MAX: usize = 2 << 20;
+
 /// How many range reads are cached until the end of a poll: one for each follower, and one for
 /// applying.
-const RECENT_READS_MAX: usize = 4;
-/// The size limit for the read cache, in bytes. Its newest entry is kept even if it is larger.
-const READ_CACHE_BYTES: usize = 2 << 20;
+const RANGE_READS_MAX: usize = 4;
 
 /// The limit for all groups' caches together, as a multiple of one cache's size limit. Above it,
 /// all caches are small.
 const FULL_CACHES_MAX: usize = 32;
-/// A small cache has one part in this many of the normal size.
-const SMALL_CACHE_PART: usize = 16;
+
+/// A small cache has the normal size divided by this number.
+const SMALL_CACHE_DIVISOR: usize = 16;
 
 /// How many of the entries that are persisted and applied stay in the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +57,7 @@ pub(super) enum Retention {
     Nothing,
 }
 
-/// The size of several groups' caches together, in bytes.
+/// The size of several groups' entry caches together, and the limit for it, in bytes.
 #[derive(Debug)]
 pub struct CachesSize {
     bytes: AtomicUsize,
@@ -61,8 +65,10 @@ pub struct CachesSize {
 }
 
 impl CachesSize {
-    /// Above a total of `bytes_max`, each group shrinks its cache, even if few caches are full.
-    /// Above twice that, groups only keep the entries that are not persisted or not applied.
+    /// Creates the counter for caches that share the limit `bytes_max`.
+    ///
+    /// Above that total, each group shrinks its cache, even if few caches are full. Above twice
+    /// that, groups only keep the entries that are not persisted or not applied.
     pub fn with_limit(bytes_max: usize) -> Self {
         let bytes = AtomicUsize::new(0);
         Self { bytes, bytes_max }
@@ -81,7 +87,10 @@ impl Default for CachesSize {
     }
 }
 
-/// One replica's log and the small state that goes with it.
+/// One replica's log as raft-rs sees it: the stored entries, the caches in front of them, and the
+/// replica state.
+///
+/// raft-rs reads through a shared reference, so the fields that its reads change are cells.
 pub(super) struct LogView {
     store: Arc<dyn LogStore>,
     group: GroupId,
@@ -96,40 +105,54 @@ pub(super) struct LogView {
     caches_size: Arc<CachesSize>,
     /// This cache's share of `caches_size`.
     counted_bytes: usize,
+    /// The index of the last entry that was handed to the writer.
     last_index: u64,
     /// The index up to which entries are written to the store.
-    persisted: u64,
-    /// The last few entries that were read back, newest at the end.
-    reads: VecDeque<LogEntry>,
-    /// The total number of single entries read from the store.
+    persisted_index: u64,
+    /// The last few entries that were read from the store one by one, newest at the end.
+    single_reads: VecDeque<LogEntry>,
+    /// The total number of entries that were read singly or by the reader threads.
     pub(super) reads_total: u64,
     /// The ranges of entries that raft-rs has just read from the store. Their payloads will be
     /// needed next.
-    recent_reads: RefCell<VecDeque<Vec<LogEntry>>>,
+    range_reads: RefCell<VecDeque<Vec<LogEntry>>>,
     read_ahead: RefCell<ReadAhead>,
     /// An append to a follower waits for a read.
-    pub(super) append_waits: Cell<bool>,
+    pub(super) is_append_waiting: Cell<bool>,
     /// The payloads of entries that were passed to raft-rs and are not appended to the log yet.
     held_payloads: BTreeMap<EntryId, Bytes>,
     /// A member needs a snapshot, but the stored one was taken before it joined.
-    pub(super) snapshot_wanted: Cell<bool>,
+    pub(super) is_snapshot_wanted: Cell<bool>,
     pub(super) snapshot_retries: SnapshotRetries,
-    /// Whether the snapshot is renewed before it is sent, so that few shared bodies follow it in
-    /// appends.
-    pub(super) renewal: Cell<Renewal>,
+    pub(super) renewal: Cell<SnapshotRenewal>,
     /// The error of a read that raft-rs requested. raft-rs would panic on the error and lose the
     /// reason, so it was given a dummy result instead. All later output of raft-rs must be
     /// discarded.
-    failed: Cell<Option<crate::log::Error>>,
+    read_error: Cell<Option<log::Error>>,
 }
 
-/// Each sending of a snapshot goes through these steps once, so a busy group cannot put it off for
-/// ever.
+/// The progress of taking a new snapshot before one is sent.
+///
+/// A log with shared bodies gets a new snapshot first, so that few of those bodies have to follow
+/// in appends. Each transfer goes through these steps once, so a busy group cannot put it off
+/// forever.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Renewal {
-    Unasked,
+pub(super) enum SnapshotRenewal {
+    /// No transfer waits for a new snapshot.
+    Idle,
+    /// A transfer waits, and the next poll must take a snapshot if it can.
     Wanted,
+    /// That poll has run, so the stored snapshot is sent as it is.
     Done,
+}
+
+/// How to get entries that are not in memory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadMode {
+    /// Wait for the disk.
+    Blocking,
+    /// Request them from the reader threads, and return only the entries before them.
+    Deferred,
 }
 
 impl Drop for LogView {
@@ -141,7 +164,8 @@ impl Drop for LogView {
 }
 
 impl LogView {
-    /// The index at which the stored log ends.
+    /// Reads the index at which the stored log ends. Fails if the log ends before its stored commit
+    /// index, because the store has then lost entries.
     pub(super) fn find_last_index(
         store: &dyn LogStore,
         group: GroupId,
@@ -160,6 +184,7 @@ impl LogView {
         Ok(last_index)
     }
 
+    /// Creates the view, with empty caches, of a stored log that ends at `last_index`.
     pub(super) fn new(
         store: Arc<dyn LogStore>,
         group: GroupId,
@@ -177,17 +202,17 @@ impl LogView {
             caches_size: options.caches_size.clone(),
             counted_bytes: 0,
             last_index,
-            persisted: last_index,
-            reads: VecDeque::new(),
+            persisted_index: last_index,
+            single_reads: VecDeque::new(),
             reads_total: 0,
-            recent_reads: RefCell::default(),
+            range_reads: RefCell::default(),
             read_ahead: RefCell::default(),
-            append_waits: Cell::new(false),
+            is_append_waiting: Cell::new(false),
             held_payloads: BTreeMap::new(),
-            snapshot_wanted: Cell::new(false),
+            is_snapshot_wanted: Cell::new(false),
             snapshot_retries: SnapshotRetries::default(),
-            renewal: Cell::new(Renewal::Unasked),
-            failed: Cell::new(None),
+            renewal: Cell::new(SnapshotRenewal::Idle),
+            read_error: Cell::new(None),
         }
     }
 
@@ -196,6 +221,7 @@ impl LogView {
         self.last_index
     }
 
+    /// The node's store, for reads that bypass the caches.
     pub(super) fn store(&self) -> &Arc<dyn LogStore> {
         &self.store
     }
@@ -206,67 +232,75 @@ impl LogView {
         self.held_payloads.insert(entry_id, payload);
     }
 
-    /// Returns the error of a failed read. After one, the output of raft-rs must not be used.
-    pub(super) fn check(&self) -> Result<(), crate::log::Error> {
-        self.failed.take().map_or(Ok(()), Err)
+    /// Fails if a read for raft-rs has failed since the last call. The output of raft-rs must then
+    /// not be used.
+    pub(super) fn check_reads(&self) -> Result<(), log::Error> {
+        match self.read_error.take() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// At the end of a poll, drops the payloads that were kept for raft-rs's placeholders, and the
     /// cached range reads.
     pub(super) fn release_payloads(&mut self) {
         self.held_payloads.clear();
-        self.recent_reads.get_mut().clear();
+        self.range_reads.get_mut().clear();
     }
 
-    /// Converts entries from raft-rs to log entries, replacing each placeholder with its payload
-    /// from `held_payloads`.
+    /// Converts entries from raft-rs to log entries, replacing each placeholder with its held
+    /// payload.
     pub(super) fn attach_payloads(&mut self, entries: Vec<Entry>) -> Vec<LogEntry> {
-        let with_payload = |entry: Entry| {
-            let entry_id = EntryId::of(&entry);
-            let data = match codec::placeholder_len(&entry) {
-                None => Bytes::from(entry.data),
-                Some(len) => {
-                    let payload = self
-                        .held_payloads
-                        .remove(&entry_id)
-                        .expect("a payload arrives before its entry");
-                    assert_eq!(
-                        payload.len(),
-                        len,
-                        "the payload of another entry at {entry_id:?}"
-                    );
-                    payload
-                }
-            };
-            LogEntry {
-                index: entry_id.index,
-                term: entry_id.term,
-                kind: kind(entry.entry_type),
-                data,
+        entries
+            .into_iter()
+            .map(|entry| self.attach_payload(entry))
+            .collect()
+    }
+
+    fn attach_payload(&mut self, entry: Entry) -> LogEntry {
+        let entry_id = EntryId::of(&entry);
+        let data = match codec::placeholder_len(&entry) {
+            None => Bytes::from(entry.data),
+            Some(len) => {
+                let payload = self
+                    .held_payloads
+                    .remove(&entry_id)
+                    .expect("a payload arrives before its entry");
+                assert_eq!(
+                    payload.len(),
+                    len,
+                    "the payload of another entry at {entry_id:?}"
+                );
+                payload
             }
         };
-        entries.into_iter().map(with_payload).collect()
+        LogEntry {
+            index: entry.index,
+            term: entry.term,
+            kind: u8::try_from(entry.entry_type).expect("raft-rs has three types of entries"),
+            data,
+        }
     }
 
     /// Looks up the payload of an entry for which raft-rs only has a placeholder.
-    pub(super) fn payload(&mut self, entry_id: EntryId) -> Result<Bytes, crate::log::Error> {
+    pub(super) fn payload(&mut self, entry_id: EntryId) -> Result<Bytes, log::Error> {
         if let Some(payload) = self.held_payloads.get(&entry_id) {
             return Ok(payload.clone());
         }
-        match self.entry(entry_id.index)? {
-            Some(entry) => {
-                assert_eq!(
-                    entry.term, entry_id.term,
-                    "group {}: the log contradicts raft's",
-                    self.group
-                );
-                Ok(entry.data)
-            }
-            None => Err(crate::log::Error::Missing {
-                group: self.group,
-                index: entry_id.index,
-            }),
-        }
+        let Some(entry) = self.entry(entry_id.index)? else {
+            return Err(self.missing_entry_error(entry_id.index));
+        };
+        assert_eq!(
+            entry.term, entry_id.term,
+            "group {}: the log contradicts raft's",
+            self.group
+        );
+        Ok(entry.data)
+    }
+
+    fn missing_entry_error(&self, index: u64) -> log::Error {
+        let group = self.group;
+        log::Error::Missing { group, index }
     }
 
     /// Appends `entries`, which must be contiguous and after the compacted part, and truncates any
@@ -289,94 +323,108 @@ impl LogView {
             entries.len() as u64,
             "appended entries are contiguous"
         );
-        while self
-            .cache
-            .back()
-            .is_some_and(|entry| entry.index >= first.index)
-        {
-            if let Some(entry) = self.cache.pop_back() {
-                self.cache_bytes -= entry.data.len();
-            }
-        }
-        if first.index <= stored_last {
-            self.read_ahead.take();
-        }
-        self.reads.retain(|entry| entry.index < first.index);
-        self.recent_reads.get_mut().clear();
-        self.persisted = self.persisted.min(first.index - 1);
+
+        self.truncate_caches(first.index);
+        self.persisted_index = self.persisted_index.min(first.index - 1);
+        assert!(
+            self.cache
+                .back()
+                .is_none_or(|entry| entry.index + 1 == first.index),
+            "the cache is the contiguous end of the log"
+        );
+
         for entry in entries {
             self.cache_bytes += entry.data.len();
             self.cache.push_back(entry.clone());
         }
         self.last_index = last.index;
         // Entries that wait for the disk count too, although they cannot be evicted.
-        self.count_cache();
+        self.update_caches_size();
         stored_last
     }
 
+    /// Drops the entries from `first_index` on from all caches, because they are being replaced.
+    fn truncate_caches(&mut self, first_index: u64) {
+        while let Some(entry) = self.cache.back()
+            && entry.index >= first_index
+        {
+            self.cache_bytes -= entry.data.len();
+            self.cache.pop_back();
+        }
+        if first_index <= self.last_index {
+            // This also discards the running read, which may return replaced entries.
+            *self.read_ahead.get_mut() = ReadAhead::default();
+        }
+        self.single_reads.retain(|entry| entry.index < first_index);
+        self.range_reads.get_mut().clear();
+    }
+
     /// Records that the writer has persisted all entries up to `index`.
-    pub(super) fn persisted(&mut self, index: u64) {
-        self.persisted = self.persisted.max(index.min(self.last_index));
+    pub(super) fn mark_persisted(&mut self, index: u64) {
+        self.persisted_index = self.persisted_index.max(index.min(self.last_index));
     }
 
     /// Evicts cached entries that are persisted and applied, oldest first, until the cache is as
     /// small as `retention` says.
     pub(super) fn evict(&mut self, applied: u64, retention: Retention) {
-        let keep = match retention {
+        match retention {
             Retention::Full => {
-                self.count_cache();
-                self.cache_limit()
+                self.update_caches_size();
+                self.shrink_cache(applied, self.cache_limit());
             }
-            Retention::Small => self.cache_bytes_max / SMALL_CACHE_PART,
-            Retention::Nothing => 0,
-        };
-        self.shrink(applied, keep);
-        if retention == Retention::Nothing {
-            self.reads.clear();
-            self.read_ahead.get_mut().release_memory();
-            self.cache.shrink_to_fit();
+            Retention::Small => {
+                self.shrink_cache(applied, self.cache_bytes_max / SMALL_CACHE_DIVISOR);
+            }
+            Retention::Nothing => {
+                self.shrink_cache(applied, 0);
+                self.single_reads.clear();
+                self.read_ahead.get_mut().release_memory();
+                self.cache.shrink_to_fit();
+            }
         }
     }
 
-    /// Evicts all entries that are persisted and applied if there are so many small caches that
-    /// they take as much again as the full ones may.
-    pub(super) fn enforce_total(&mut self, applied: u64) {
+    /// Evicts all entries that are persisted and applied, if the caches of all groups together hold
+    /// more than twice their limit. Many small caches can add up to that much.
+    pub(super) fn evict_if_caches_are_full(&mut self, applied: u64) {
         if self.caches_size.is_exhausted() {
-            self.shrink(applied, 0);
+            self.shrink_cache(applied, 0);
         }
     }
 
-    fn shrink(&mut self, applied: u64, keep: usize) {
-        while (self.cache_bytes > keep || keep == 0)
-            && let Some(entry) = self.cache.front()
-            && entry.index <= self.persisted.min(applied)
-        {
+    /// Evicts the oldest entries that are persisted and applied, until the cache has at most
+    /// `bytes_max`. A limit of 0 also evicts entries without data.
+    fn shrink_cache(&mut self, applied: u64, bytes_max: usize) {
+        let last_evictable_index = self.persisted_index.min(applied);
+        while let Some(entry) = self.cache.front() {
+            let is_small_enough = bytes_max > 0 && self.cache_bytes <= bytes_max;
+            if is_small_enough || entry.index > last_evictable_index {
+                break;
+            }
             self.cache_bytes -= entry.data.len();
             self.cache.pop_front();
         }
-        self.count_cache();
+        self.update_caches_size();
     }
 
     /// The size limit for a leader's cache, which is lower while all groups together cache much.
     fn cache_limit(&self) -> usize {
-        let total_max = self
-            .cache_bytes_max
-            .saturating_mul(FULL_CACHES_MAX)
-            .min(self.caches_size.bytes_max);
-        match self.caches_size.bytes.load(Ordering::Relaxed) <= total_max {
-            true => self.cache_bytes_max,
-            false => self.cache_bytes_max / SMALL_CACHE_PART,
+        let full_caches_bytes = self.cache_bytes_max.saturating_mul(FULL_CACHES_MAX);
+        let total_bytes_max = full_caches_bytes.min(self.caches_size.bytes_max);
+        if self.caches_size.bytes.load(Ordering::Relaxed) <= total_bytes_max {
+            self.cache_bytes_max
+        } else {
+            self.cache_bytes_max / SMALL_CACHE_DIVISOR
         }
     }
 
     /// Updates this replica's part in the total size of all replicas' entry caches.
-    fn count_cache(&mut self) {
+    fn update_caches_size(&mut self) {
         let bytes = self.cache_bytes + self.read_ahead.get_mut().bytes();
-        let before = std::mem::replace(&mut self.counted_bytes, bytes);
         // The addition wraps around, so it subtracts if the cache has shrunk.
-        self.caches_size
-            .bytes
-            .fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+        let growth = bytes.wrapping_sub(self.counted_bytes);
+        self.caches_size.bytes.fetch_add(growth, Ordering::Relaxed);
+        self.counted_bytes = bytes;
     }
 
     /// Replaces the log and the replica state with the snapshot that was staged under
@@ -384,104 +432,118 @@ impl LogView {
     pub(super) fn reset(&mut self, state: ReplicaState) {
         self.cache.clear();
         self.cache_bytes = 0;
-        self.reads.clear();
-        self.recent_reads.get_mut().clear();
-        self.read_ahead.take();
+        self.single_reads.clear();
+        self.range_reads.get_mut().clear();
+        *self.read_ahead.get_mut() = ReadAhead::default();
         self.last_index = state.snapshot_index;
-        self.persisted = state.snapshot_index;
+        self.persisted_index = state.snapshot_index;
         self.state = state;
     }
 
-    /// Reads the entry at `index`, even in the compacted part of the log. `None` if the entry is
-    /// not stored.
-    pub(super) fn entry(&mut self, index: u64) -> Result<Option<LogEntry>, crate::log::Error> {
-        if let Some(entry) = self.cached(index) {
+    /// Reads the entry at `index`, even in the compacted part of the log. Returns `None` if the
+    /// entry is not stored. Waits for the disk unless one of the caches has the entry.
+    pub(super) fn entry(&mut self, index: u64) -> Result<Option<LogEntry>, log::Error> {
+        if let Some(entry) = self.cached_entry(index) {
             return Ok(Some(entry.clone()));
         }
-        if let Some(entry) = self.reads.iter().rev().find(|entry| entry.index == index) {
+        if let Some(entry) = self.single_read(index) {
             return Ok(Some(entry.clone()));
         }
-        for entries in self.recent_reads.get_mut().iter().rev() {
-            let at = entries
-                .first()
-                .and_then(|first| index.checked_sub(first.index));
-            if let Some(entry) = at.and_then(|at| entries.get(usize::try_from(at).ok()?)) {
+        for entries in self.range_reads.get_mut().iter().rev() {
+            if let Some(first) = entries.first()
+                && let Some(entry) =
+                    offset_from(first, index).and_then(|offset| entries.get(offset))
+            {
                 return Ok(Some(entry.clone()));
             }
         }
-        if let Poll::Ready(read) = self.read_ahead.get_mut().get(index) {
-            return read;
+        if let Poll::Ready(result) = self.read_ahead.get_mut().get(index) {
+            return result;
         }
-        let read = self.store.entry(self.group, self.state.generation, index)?;
-        Ok(read.inspect(|entry| self.keep_read(entry.clone())))
+
+        let stored_entry = self.store.entry(self.group, self.state.generation, index)?;
+        if let Some(entry) = &stored_entry {
+            self.cache_single_read(entry.clone());
+        }
+        Ok(stored_entry)
     }
 
-    fn keep_read(&mut self, entry: LogEntry) {
+    /// The entry at `index`, if it is among the last ones that were read one by one.
+    fn single_read(&self, index: u64) -> Option<&LogEntry> {
+        self.single_reads
+            .iter()
+            .rev()
+            .find(|entry| entry.index == index)
+    }
+
+    /// Keeps an entry that was read on its own, and evicts older ones beyond the limits.
+    fn cache_single_read(&mut self, entry: LogEntry) {
         self.reads_total += 1;
-        self.reads.push_back(entry);
-        while self.reads.len() > READ_CACHE_ENTRIES
-            || (self.reads.len() > 1
-                && self
-                    .reads
-                    .iter()
-                    .map(|entry| entry.data.len())
-                    .sum::<usize>()
-                    > READ_CACHE_BYTES)
-        {
-            self.reads.pop_front();
+        self.single_reads.push_back(entry);
+
+        while self.single_reads.len() > 1 {
+            let bytes: usize = self.single_reads.iter().map(|entry| entry.data.len()).sum();
+            if self.single_reads.len() <= SINGLE_READS_MAX && bytes <= SINGLE_READS_BYTES_MAX {
+                break;
+            }
+            self.single_reads.pop_front();
         }
     }
 
-    /// See [`super::GroupCore::fetch`].
+    /// Requests the entry at `index` from the reader threads, unless it is in memory. Returns true
+    /// if [`LogView::entry`] can now return without waiting for the disk.
     pub(super) fn fetch(&mut self, index: u64) -> bool {
-        if index >= self.cache_first()
-            || self.reads.iter().rev().any(|entry| entry.index == index)
-            || self.read_ahead.get_mut().has(index)
-        {
+        let is_in_memory = index >= self.first_cached_index()
+            || self.single_read(index).is_some()
+            || self.read_ahead.get_mut().has(index);
+        if is_in_memory {
             return true;
         }
-        let Poll::Ready(read) = self.poll_entry(index) else {
+
+        let Poll::Ready(result) = self.poll_entry(index) else {
             return false;
         };
-        if let Ok(Some(entry)) = read {
-            self.keep_read(entry);
+        if let Ok(Some(entry)) = result {
+            self.cache_single_read(entry);
         }
         true
     }
 
-    /// Reads an entry that was read ahead or that the store has in memory, and requests any other.
-    fn poll_entry(&self, index: u64) -> Poll<Result<Option<LogEntry>, crate::log::Error>> {
+    /// Returns an entry that was read ahead or that the store has in memory. Any other is requested
+    /// from the reader threads, and is `Pending`.
+    fn poll_entry(&self, index: u64) -> Poll<Result<Option<LogEntry>, log::Error>> {
         let mut read_ahead = self.read_ahead.borrow_mut();
-        let mut read = read_ahead.get(index);
-        if read.is_pending() && !read_ahead.is_wanted(index) {
-            read = self
+        let mut result = read_ahead.get(index);
+        if result.is_pending() && !read_ahead.is_wanted(index) {
+            result = self
                 .store
                 .entry_from_memory(self.group, self.state.generation, index);
         }
-        if read.is_pending() {
+        if result.is_pending() {
             read_ahead.want(index);
         }
-        read
+        result
     }
 
-    /// Reads the entries for an append to a follower, as far as they are in memory.
+    /// Reads the entries for an append to a follower, as far as they are in memory, and requests
+    /// the next ones. They take at most `bytes_max`, unless the first one alone is larger.
     fn poll_entries(
         &self,
         indexes: Range<u64>,
         bytes_max: usize,
-    ) -> Result<Vec<LogEntry>, crate::log::Error> {
+    ) -> Result<Vec<LogEntry>, log::Error> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         for index in indexes {
-            let Poll::Ready(entry) = self.poll_entry(index)? else {
+            let Poll::Ready(result) = self.poll_entry(index) else {
                 self.read_ahead.borrow_mut().extend_for_append(index);
-                self.append_waits.set(true);
+                self.is_append_waiting.set(true);
                 break;
             };
-            let entry = entry.ok_or(crate::log::Error::Missing {
-                group: self.group,
-                index,
-            })?;
+            let Some(entry) = result? else {
+                return Err(self.missing_entry_error(index));
+            };
+
             bytes += entry.data.len();
             if bytes <= bytes_max || entries.is_empty() {
                 entries.push(entry);
@@ -498,12 +560,12 @@ impl LogView {
         self.store.shared_bytes(self.group, self.state.generation)
     }
 
+    /// Starts the next wanted read, unless one is running, and returns it for the reader threads.
     pub(super) fn next_read(&mut self) -> Option<Read> {
-        let read_ahead = &mut *self.read_ahead.borrow_mut();
-        read_ahead.start(
+        self.read_ahead.borrow_mut().start(
             self.group,
             self.state.generation,
-            self.cache_first(),
+            self.first_cached_index(),
             || self.cache_limit(),
         )
     }
@@ -513,127 +575,188 @@ impl LogView {
         self.read_ahead.borrow().is_reading()
     }
 
+    /// Caches the result of the running read, if the reader threads have performed it.
     pub(super) fn finish_read(&mut self) {
-        self.reads_total += self.read_ahead.borrow_mut().finish(self.cache_limit()) as u64;
-        self.count_cache();
+        let cache_bytes_max = self.cache_limit();
+        let entry_count = self.read_ahead.get_mut().finish(cache_bytes_max);
+        self.reads_total += entry_count as u64;
+        self.update_caches_size();
     }
 
-    /// The cache's statistics.
+    /// Describes the part of the log that is in memory.
     pub(super) fn cache(&self) -> Cache {
-        let bytes = (self.cache_bytes + self.read_ahead.borrow().bytes()) as u64;
+        let bytes = self.cache_bytes + self.read_ahead.borrow().bytes();
         Cache {
-            first_index: self.cache_first(),
-            bytes,
+            first_index: self.first_cached_index(),
+            bytes: bytes as u64,
             reads: self.reads_total,
         }
     }
 
-    fn cache_first(&self) -> u64 {
+    /// The index from which the cache has all entries. It follows the last entry if the cache is
+    /// empty.
+    fn first_cached_index(&self) -> u64 {
         self.cache
             .front()
             .map_or(self.last_index + 1, |entry| entry.index)
     }
 
-    fn cached(&self, index: u64) -> Option<&LogEntry> {
-        let first = self.cache.front()?.index;
-        self.cache
-            .get(usize::try_from(index.checked_sub(first)?).ok()?)
+    /// The entry at `index`, if it is in the cached end of the log.
+    fn cached_entry(&self, index: u64) -> Option<&LogEntry> {
+        let offset = offset_from(self.cache.front()?, index)?;
+        self.cache.get(offset)
     }
 
-    /// The first entries of `low..high`. With `may_defer`, none if the first one has to be fetched.
-    fn range(
+    /// Reads the first entries of `indexes` for raft-rs, up to about `bytes_max`: those before the
+    /// cache from the store, and the others from the cache.
+    fn read_range(
         &self,
-        low: u64,
-        high: u64,
-        bytes_max: u64,
-        may_defer: bool,
-    ) -> Result<Vec<Entry>, crate::log::Error> {
-        let cache_first = self.cache_first();
-        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
+        indexes: Range<u64>,
+        bytes_max: usize,
+        mode: ReadMode,
+    ) -> Result<Vec<Entry>, log::Error> {
+        let first_cached_index = self.first_cached_index();
         let mut bytes = 0;
         let mut entries = Vec::new();
-        if low < cache_first {
-            let indexes = low..high.min(cache_first);
-            let stored = match may_defer {
-                true => self.poll_entries(indexes, bytes_max)?,
-                false => {
-                    self.store
-                        .entries(self.group, self.state.generation, indexes, bytes_max)?
-                }
-            };
-            let missing = |index| crate::log::Error::Missing {
-                group: self.group,
-                index,
-            };
-            for (expected, entry) in (low..).zip(&stored) {
-                if entry.index != expected {
-                    return Err(missing(expected));
-                }
-            }
-            // Report missing entries as an error: with an empty result, raft-rs would retry
-            // forever.
-            if stored.is_empty() && low < high {
-                return if may_defer {
-                    Ok(entries)
-                } else {
-                    Err(missing(low))
+
+        if indexes.start < first_cached_index {
+            let uncached_end = indexes.end.min(first_cached_index);
+            let stored_entries =
+                self.read_uncached(indexes.start..uncached_end, bytes_max, mode)?;
+            if stored_entries.is_empty() && !indexes.is_empty() {
+                return match mode {
+                    ReadMode::Deferred => Ok(Vec::new()),
+                    // With an empty result, raft-rs would retry forever.
+                    ReadMode::Blocking => Err(self.missing_entry_error(indexes.start)),
                 };
             }
-            bytes = stored.iter().map(|entry| entry.data.len()).sum();
-            let whole = low + stored.len() as u64 == high.min(cache_first);
-            entries.extend(stored.iter().map(to_raft));
-            let mut recent_reads = self.recent_reads.borrow_mut();
-            recent_reads.push_back(stored);
-            if recent_reads.len() > RECENT_READS_MAX {
-                recent_reads.pop_front();
-            }
-            if !whole {
+
+            bytes = stored_entries.iter().map(|entry| entry.data.len()).sum();
+            entries.extend(stored_entries.iter().map(to_raft_entry));
+            self.cache_range_read(stored_entries);
+
+            let reaches_cache = indexes.start + entries.len() as u64 == uncached_end;
+            if !reaches_cache {
                 return Ok(entries);
             }
         }
-        for index in low.max(cache_first)..high {
-            let Some(entry) = self.cached(index) else {
+
+        for index in indexes.start.max(first_cached_index)..indexes.end {
+            let Some(entry) = self.cached_entry(index) else {
                 break;
             };
             bytes += entry.data.len();
             if bytes > bytes_max && !entries.is_empty() {
                 break;
             }
-            entries.push(to_raft(entry));
+            entries.push(to_raft_entry(entry));
         }
         Ok(entries)
     }
+
+    /// Reads the first entries of `indexes`, none of which is cached, up to about `bytes_max`.
+    /// Fails if they have a gap.
+    fn read_uncached(
+        &self,
+        indexes: Range<u64>,
+        bytes_max: usize,
+        mode: ReadMode,
+    ) -> Result<Vec<LogEntry>, log::Error> {
+        let first_index = indexes.start;
+        let entries = match mode {
+            ReadMode::Deferred => self.poll_entries(indexes, bytes_max)?,
+            ReadMode::Blocking => {
+                self.store
+                    .entries(self.group, self.state.generation, indexes, bytes_max)?
+            }
+        };
+        for (expected_index, entry) in (first_index..).zip(&entries) {
+            if entry.index != expected_index {
+                return Err(self.missing_entry_error(expected_index));
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Keeps entries that raft-rs has read until the end of the poll, which needs their payloads.
+    fn cache_range_read(&self, entries: Vec<LogEntry>) {
+        let mut range_reads = self.range_reads.borrow_mut();
+        range_reads.push_back(entries);
+        if range_reads.len() > RANGE_READS_MAX {
+            range_reads.pop_front();
+        }
+    }
+
+    /// The members as of the stored snapshot.
+    fn stored_conf_state(&self) -> ConfState {
+        ConfState {
+            voters: self.state.voters.clone(),
+            learners: self.state.learners.clone(),
+            ..ConfState::default()
+        }
+    }
+
+    /// Decides whether the stored snapshot, whose index must be at least `index_min`, is sent to
+    /// `member` now. If a newer snapshot should be sent instead, asks the next poll to take one.
+    fn prepare_snapshot_for(&self, member: NodeId, index_min: u64) -> bool {
+        if !self.snapshot_retries.is_due(member) {
+            return false;
+        }
+
+        let state = &self.state;
+        if !state.voters.contains(&member) && !state.learners.contains(&member) {
+            // The receiver would reject a snapshot that does not list it as a member.
+            self.is_snapshot_wanted.set(true);
+            return false;
+        }
+        if state.snapshot_index == 0 || state.snapshot_index < index_min {
+            return false;
+        }
+
+        let is_renewed = self.renewal.get() == SnapshotRenewal::Done;
+        if !is_renewed && self.shared_bytes() > 0 {
+            self.renewal.set(SnapshotRenewal::Wanted);
+            return false;
+        }
+        self.renewal.set(SnapshotRenewal::Idle);
+        true
+    }
 }
 
-/// The index at which a stored log ends, including entries that await their repair.
+/// The position of the entry at `index` in a contiguous list that begins with `first`. `None` if it
+/// lies before that list.
+fn offset_from(first: &LogEntry, index: u64) -> Option<usize> {
+    let offset = index.checked_sub(first.index)?;
+    usize::try_from(offset).ok()
+}
+
+/// Reads the index at which a stored log ends, including entries that await their repair.
 pub(super) fn stored_last(
     store: &dyn LogStore,
     group: GroupId,
     state: &ReplicaState,
-) -> Result<u64, crate::log::Error> {
-    let stored = store.last_index(group, state.generation)?.unwrap_or(0);
-    Ok(stored
+) -> Result<u64, log::Error> {
+    let last_entry_index = store.last_index(group, state.generation)?.unwrap_or(0);
+    let last_unverified_index = state.unverified_end.saturating_sub(1);
+    Ok(last_entry_index
         .max(state.snapshot_index)
-        .max(state.unverified_end.saturating_sub(1)))
+        .max(last_unverified_index))
 }
 
 /// Converts a log entry for raft-rs, replacing its payload with a placeholder.
-fn to_raft(entry: &LogEntry) -> Entry {
+fn to_raft_entry(entry: &LogEntry) -> Entry {
+    let data = if entry::is_normal(entry) {
+        codec::placeholder(&entry.data)
+    } else {
+        entry.data.to_vec()
+    };
     Entry {
         entry_type: i32::from(entry.kind),
         term: entry.term,
         index: entry.index,
-        data: if i32::from(entry.kind) == EntryType::EntryNormal as i32 {
-            codec::placeholder(&entry.data)
-        } else {
-            entry.data.to_vec()
-        },
+        data,
         ..Entry::default()
     }
-}
-
-fn kind(entry_type: i32) -> u8 {
-    u8::try_from(entry_type).expect("raft-rs has three types of entries")
 }
 
 impl Storage for LogView {
@@ -644,12 +767,7 @@ impl Storage for LogView {
             vote: state.vote,
             commit: state.commit.max(state.snapshot_index),
         };
-        let conf_state = ConfState {
-            voters: state.voters.clone(),
-            learners: state.learners.clone(),
-            ..ConfState::default()
-        };
-        Ok(RaftState::new(hard_state, conf_state))
+        Ok(RaftState::new(hard_state, self.stored_conf_state()))
     }
 
     fn entries(
@@ -662,19 +780,26 @@ impl Storage for LogView {
         if low <= self.state.compacted_index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
-        let entries = self.range(
-            low,
-            high,
-            max_size.into().unwrap_or(u64::MAX),
-            context.can_async(),
-        );
-        if context.can_async() && low < high && entries.as_ref().is_ok_and(Vec::is_empty) {
-            return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
+
+        let bytes_max = max_size.into().unwrap_or(u64::MAX);
+        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
+        let mode = if context.can_async() {
+            ReadMode::Deferred
+        } else {
+            ReadMode::Blocking
+        };
+
+        match self.read_range(low..high, bytes_max, mode) {
+            Ok(entries) if entries.is_empty() && low < high && mode == ReadMode::Deferred => {
+                Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable))
+            }
+            Ok(entries) => Ok(entries),
+            Err(error) => {
+                // raft-rs would panic on the error, so `check_reads` reports it instead.
+                self.read_error.set(Some(error));
+                Ok(Vec::new())
+            }
         }
-        Ok(entries.unwrap_or_else(|error| {
-            self.failed.set(Some(error));
-            Vec::new()
-        }))
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -704,31 +829,14 @@ impl Storage for LogView {
     /// Returns only the snapshot's metadata, and the entries' terms. The state and the live entries
     /// are sent on a separate stream.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        if !self.snapshot_retries.is_due(to) {
+        let is_ready = self.prepare_snapshot_for(to, request_index);
+        if !is_ready {
             return Err(raft::Error::Store(
                 StorageError::SnapshotTemporarilyUnavailable,
             ));
         }
+
         let state = &self.state;
-        if !state.voters.contains(&to) && !state.learners.contains(&to) {
-            // Ask for a new snapshot: the receiver would reject one that does not list it as a
-            // member.
-            self.snapshot_wanted.set(true);
-            return Err(raft::Error::Store(
-                StorageError::SnapshotTemporarilyUnavailable,
-            ));
-        }
-        if state.snapshot_index == 0 || state.snapshot_index < request_index {
-            return Err(raft::Error::Store(
-                StorageError::SnapshotTemporarilyUnavailable,
-            ));
-        }
-        if self.renewal.replace(Renewal::Unasked) != Renewal::Done && self.shared_bytes() > 0 {
-            self.renewal.set(Renewal::Wanted);
-            return Err(raft::Error::Store(
-                StorageError::SnapshotTemporarilyUnavailable,
-            ));
-        }
         let log = LogSummary {
             terms: state.terms.clone(),
             lost: state.lost.clone(),
@@ -741,11 +849,7 @@ impl Storage for LogView {
         let metadata = snapshot.mut_metadata();
         metadata.index = state.snapshot_index;
         metadata.term = state.snapshot_term;
-        metadata.set_conf_state(ConfState {
-            voters: state.voters.clone(),
-            learners: state.learners.clone(),
-            ..ConfState::default()
-        });
+        metadata.set_conf_state(self.stored_conf_state());
         Ok(snapshot)
     }
 }

@@ -10,24 +10,36 @@ use crate::machine::Machine;
 use crate::{GroupId, NodeId};
 
 impl Io {
-    /// All groups of which the store holds anything, ascending.
+    /// Lists all groups of which the store holds anything, ascending.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
     pub fn stored_groups(&self) -> Result<Vec<GroupId>, Error> {
         self.store.groups()
     }
 
     /// Whether the store has a replica of the group, or the tombstone of one.
+    ///
+    /// # Errors
+    /// Fails if the replica's state cannot be read.
     pub fn is_stored(&self, group: GroupId) -> Result<bool, Error> {
         Ok(self.store.state(group)?.is_some())
     }
 
     /// The stored state of the group's replica. `None` if the store has no replica of the group, or
     /// only a tombstone.
+    ///
+    /// # Errors
+    /// Fails if the replica's state cannot be read.
     pub fn stored(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
         Ok(self.store.state(group)?.filter(|state| !state.removed))
     }
 
     /// The group's voters, according to the log of the stored replica with this state. Reads the
     /// entries after its snapshot.
+    ///
+    /// # Errors
+    /// Fails if those entries cannot be read.
     pub fn stored_voters(
         &self,
         group: GroupId,
@@ -36,8 +48,12 @@ impl Io {
         super::salvage::stored_voters(&*self.store, group, state)
     }
 
-    /// Fails if the group has a stored snapshot from which `machine` cannot be restored. Changes
-    /// nothing in the store.
+    /// Checks that `machine` can be restored from the group's stored snapshot, if there is one.
+    /// Changes nothing in the store.
+    ///
+    /// # Errors
+    /// Fails if the snapshot cannot be read, has an unsupported version, or is rejected by the
+    /// machine.
     pub fn check_snapshot(
         &self,
         group: GroupId,
@@ -51,22 +67,12 @@ impl Io {
 
     /// Deletes everything that the store holds of the group. Its replica must not run.
     pub fn delete_stored(&self, group: GroupId) {
-        self.delete(Write::DropGroup { group });
+        self.submit_unsynced(Write::DropGroup { group });
     }
 
     /// Deletes a staged snapshot that no replica will install.
     pub fn delete_staged(&self, group: GroupId, generation: u32) {
-        self.delete(Write::DropGeneration { group, generation });
-    }
-
-    fn delete(&self, write: Write) {
-        // Fails only if the writer has stopped. It has then reported why, and the node is shutting
-        // down.
-        let _ = self.writer.submit(Request {
-            writes: vec![write],
-            sync: false,
-            done: None,
-        });
+        self.submit_unsynced(Write::DropGeneration { group, generation });
     }
 
     /// Notifies `listener`, with `number`, once all writes submitted for the group so far are
@@ -77,9 +83,7 @@ impl Io {
             group,
             number,
         };
-        // Fails only if the writer has stopped. It has then reported why, and the node is shutting
-        // down.
-        let _ = self.writer.submit(Request {
+        self.submit(Request {
             writes: Vec::new(),
             sync: false,
             done: Some(done),
@@ -88,6 +92,9 @@ impl Io {
 
     /// Replaces a removed replica, which must not be running, with a tombstone. Notifies `listener`
     /// when that is persisted, even if there was nothing to delete.
+    ///
+    /// # Errors
+    /// Fails if the replica's state or the end of its log cannot be read.
     pub fn retire_stored(&self, group: GroupId, listener: Arc<dyn Persisted>) -> Result<(), Error> {
         let writes = super::members::retire(&*self.store, group)?;
         let done = Done {
@@ -95,9 +102,7 @@ impl Io {
             group,
             number: 0,
         };
-        // Fails only if the writer has stopped. It has then reported why, and the node is shutting
-        // down.
-        let _ = self.writer.submit(Request {
+        self.submit(Request {
             sync: !writes.is_empty(),
             writes,
             done: Some(done),

@@ -458,7 +458,7 @@ proptest! {
                 let chunk = Write::SnapshotChunk {
                     group: GROUP,
                     generation: 50,
-                    snapshot_index: snapshot_index(&message).unwrap_or(1),
+                    snapshot_index: codec::announced_snapshot_index(&message).unwrap_or(1),
                     number: 0,
                     data: Tape::default().snapshot().remove(0),
                 };

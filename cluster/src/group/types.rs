@@ -21,15 +21,15 @@ pub struct Options {
     pub appends_in_flight_max: usize,
     /// The limit for uncommitted proposals, in bytes. Beyond it, new proposals are refused.
     pub uncommitted_bytes_max: u64,
-    /// The size limit for a leader's cache of applied entries, in bytes. A follower's is a
-    /// sixteenth of it. What is read ahead has the same limit again.
+    /// The size limit for a leader's cache of applied entries, in bytes. A follower's limit is a
+    /// sixteenth of this. The entries that are read ahead have a separate cache of the same size.
     pub cache_bytes_max: usize,
     /// The total cache size of all groups that share this counter. While it is high, each group
     /// caches less.
     pub caches_size: Arc<CachesSize>,
     /// The free space of the disk, which all groups of a node share.
     pub disk_space: Arc<super::DiskSpace>,
-    /// Shared by the groups of one store.
+    /// What repairs know about the shared bodies in the store. All groups of one store share it.
     pub repaired_bodies: Arc<super::RepairedBodies>,
     /// How many bytes the log may grow before the group takes a snapshot and compacts the log.
     pub snapshot_log_bytes: u64,
@@ -95,11 +95,11 @@ impl Default for Options {
     }
 }
 
-/// For tests: see [`Options::panics_on`].
+/// For tests: injects the panic that [`Options::panics_on`] asks for.
 ///
 /// # Panics
 /// If `payload` contains the bytes `panics_on`.
-pub fn panic_if_told(panics_on: Option<&[u8]>, payload: &[u8]) {
+pub fn panic_if_injected(panics_on: Option<&[u8]>, payload: &[u8]) {
     if let Some(bytes) = panics_on {
         let found = payload
             .windows(bytes.len().max(1))
@@ -128,13 +128,14 @@ pub enum Event {
     Persisted(u64),
     /// A read from [`super::GroupCore::next_read`] was performed.
     Fetched,
-    /// 100 ms have passed. Needed while [`GroupCore::is_active`].
+    /// 100 ms have passed. A replica needs ticks only while it
+    /// [is active](super::GroupCore::is_active).
     Tick,
     /// A peer is dead or unreachable.
     PeerDown(NodeId),
     /// A peer is reachable again.
     PeerUp(NodeId),
-    /// Messages to and from a peer may have been lost. Says nothing about whether it is reachable.
+    /// Messages to and from a peer may have been lost. The peer may or may not be reachable.
     PeerLinkReset(NodeId),
     /// These nodes of the cluster have a [sick](crate::disk_health) disk, and no others.
     SickNodes(Vec<NodeId>),
@@ -225,6 +226,26 @@ pub enum Effect<E> {
     },
 }
 
+impl<E> Effect<E> {
+    /// A write that is synced to the disk, and whose completion is not reported.
+    pub(super) fn synced_write(writes: Vec<Write>) -> Self {
+        Self::Write {
+            writes,
+            sync: true,
+            number: None,
+        }
+    }
+
+    /// A write that a power cut may undo, and whose completion is not reported.
+    pub(super) fn unsynced_write(writes: Vec<Write>) -> Self {
+        Self::Write {
+            writes,
+            sync: false,
+            number: None,
+        }
+    }
+}
+
 /// Why a proposal was refused. A refused proposal is never applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
@@ -236,8 +257,8 @@ pub enum ProposeError {
     Full,
 }
 
-/// A fatal error of a replica. The node must stop, and replace its store after
-/// [`Error::is_damage`].
+/// A fatal error of a replica, after which the node must stop. If the error
+/// [is damage](Error::is_damage), the node must also replace its store.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The store has failed or is corrupt.
@@ -303,6 +324,9 @@ impl Error {
 }
 
 /// Checks that this node supports the version of the entry or snapshot at `index`.
+///
+/// # Errors
+/// Returns [`Error::Version`] if `version` is newer than this node supports.
 pub fn check_version(
     group: GroupId,
     index: u64,

@@ -395,7 +395,7 @@ impl World {
         if self.mutation == Some(Mutation::StagesWithoutRoom) {
             free.usable = u64::MAX;
         }
-        for group in process.disk_space.measured(free) {
+        for group in process.disk_space.record_measurement(free) {
             let is_lost = match self.mutation {
                 Some(Mutation::NeverGivesWay) => true,
                 Some(Mutation::SparesDormant) => process.dormant.contains_key(&group),

@@ -448,7 +448,7 @@ pub async fn share_disk(
         if let Some(free) = reserve.free_bytes() {
             let above_alarm = free.saturating_sub(alarms.disk_needed());
             let usable = reserve.usable_bytes().unwrap_or(free);
-            for group in disk_space.measured(FreeSpace {
+            for group in disk_space.record_measurement(FreeSpace {
                 above_alarm,
                 usable,
             }) {

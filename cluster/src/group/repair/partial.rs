@@ -13,14 +13,15 @@ use std::ops::Range;
 
 use bytes::{Buf as _, BufMut as _};
 
-use crate::group::log_loss::INTERNAL_VERSION;
-use crate::group::{decode_entry, machine_payload};
+use crate::group::entry::{INTERNAL_VERSION, decode_entry, machine_payload};
 use crate::log::LogEntry;
 use crate::log::remains::Remains;
 
-const TAG: u8 = 3;
+/// The first byte of the payload of a partial entry.
+const PARTIAL_TAG: u8 = 3;
 
-/// What an entry gives to the machine.
+/// What a normal entry gives to the machine. For a partial entry, these are the version and the
+/// payload of the damaged entry that it has replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::group) struct Content<'a> {
     pub(in crate::group) version: u16,
@@ -31,62 +32,77 @@ pub(in crate::group) struct Content<'a> {
 }
 
 impl<'a> Content<'a> {
-    /// Decodes the data of a normal entry, whole or partial. `None` for an empty entry.
-    pub(in crate::group) fn of(data: &'a [u8]) -> Option<Self> {
-        let (version, time_ms, payload) = decode_entry(data)?;
-        let partial = |mut rest: &'a [u8]| {
-            let version = rest.try_get_u16_le().ok()?;
-            let mut next = || rest.try_get_u32_le().ok().map(|number| number as usize);
-            let holes = (0..next()?)
-                .map(|_| Some(next()?..next()?))
-                .collect::<Option<_>>()?;
-            Some(Self {
-                version,
-                time_ms,
-                payload: rest,
-                holes,
-            })
-        };
-        let partial = payload
-            .strip_prefix(&[TAG])
-            .filter(|_| version == INTERNAL_VERSION)
-            .and_then(partial);
-        Some(partial.unwrap_or_else(|| Self {
+    /// Decodes the data of a normal entry, whole or partial. Returns `None` for an empty entry.
+    pub(in crate::group) fn decode(data: &'a [u8]) -> Option<Self> {
+        let entry = decode_entry(data)?;
+        if entry.version == INTERNAL_VERSION
+            && let Some(fields) = entry.payload.strip_prefix(&[PARTIAL_TAG])
+            && let Some(content) = Self::decode_partial(entry.time_ms, fields)
+        {
+            return Some(content);
+        }
+        Some(Self {
+            version: entry.version,
+            time_ms: entry.time_ms,
+            payload: entry.payload,
+            holes: Vec::new(),
+        })
+    }
+
+    /// Decodes the `fields` after the tag of a partial entry. Returns `None` if they are cut short.
+    fn decode_partial(time_ms: u64, mut fields: &'a [u8]) -> Option<Self> {
+        let version = fields.try_get_u16_le().ok()?;
+        let hole_count = fields.try_get_u32_le().ok()?;
+        let mut holes = Vec::new();
+        for _ in 0..hole_count {
+            let start = fields.try_get_u32_le().ok()? as usize;
+            let end = fields.try_get_u32_le().ok()? as usize;
+            holes.push(start..end);
+        }
+        Some(Self {
             version,
             time_ms,
-            payload,
-            holes: Vec::new(),
-        }))
+            payload: fields,
+            holes,
+        })
     }
 }
 
+/// Whether `entry` is a partial entry, which lists lost ranges of its payload.
 pub(super) fn is_partial(entry: &LogEntry) -> bool {
-    Content::of(&entry.data).is_some_and(|content| !content.holes.is_empty())
+    Content::decode(&entry.data).is_some_and(|content| !content.holes.is_empty())
 }
 
-/// The partial entry for these remains, which may be those of a partial entry. `None` for any other
-/// internal entry.
-pub(super) fn of(Remains { entry, holes }: &Remains) -> Option<LogEntry> {
-    let Content {
-        version,
-        time_ms,
-        payload,
-        holes: mut lost,
-    } = Content::of(&entry.data).filter(|_| machine_payload(entry).is_some())?;
-    let start = entry.data.len() - payload.len();
-    for hole in holes {
-        lost.push(hole.start.checked_sub(start)?..hole.end.checked_sub(start)?);
+/// Builds the partial entry that replaces a damaged entry, from its `remains`. The damaged entry
+/// may be a partial one itself.
+///
+/// Returns `None` if the entry is not for the machine, or if the damage is not all in its payload.
+pub(super) fn from_remains(remains: &Remains) -> Option<LogEntry> {
+    let entry = &remains.entry;
+    machine_payload(entry)?;
+    let content = Content::decode(&entry.data)?;
+
+    // The holes of the remains count from the start of the data, and those of a partial entry from
+    // the start of the payload.
+    let payload_offset = entry.data.len() - content.payload.len();
+    let mut holes = content.holes;
+    for hole in &remains.holes {
+        let start = hole.start.checked_sub(payload_offset)?;
+        let end = hole.end.checked_sub(payload_offset)?;
+        holes.push(start..end);
     }
+
     let mut data = Vec::new();
     data.put_u16_le(INTERNAL_VERSION);
-    data.put_u64_le(time_ms);
-    data.put_u8(TAG);
-    data.put_u16_le(version);
-    data.put_u32_le(lost.len() as u32);
-    lost.iter()
-        .flat_map(|hole| [hole.start, hole.end])
-        .for_each(|bound| data.put_u32_le(bound as u32));
-    data.put_slice(payload);
+    data.put_u64_le(content.time_ms);
+    data.put_u8(PARTIAL_TAG);
+    data.put_u16_le(content.version);
+    data.put_u32_le(holes.len() as u32);
+    for hole in holes {
+        data.put_u32_le(hole.start as u32);
+        data.put_u32_le(hole.end as u32);
+    }
+    data.put_slice(content.payload);
     Some(LogEntry {
         data: data.into(),
         ..*entry

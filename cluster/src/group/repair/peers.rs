@@ -12,97 +12,116 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use warren_proto::transport::repair_message::Kind;
 use warren_proto::transport::{
-    self as wire, LogSummary, RepairAnswer, RepairChunk, RepairMessage, RepairRequest,
+    self as wire, LogPosition, LogSummary, RepairAnswer, RepairChunk, RepairMessage, RepairRequest,
 };
 
-use super::{RETRY_TICKS, STEP_BYTES, end_of};
+use super::{RETRY_TICKS, STEP_BYTES};
 use crate::NodeId;
-use crate::group::{Effect, Error, GroupCore, codec};
+use crate::group::terms::LogEnd;
+use crate::group::{Effect, Error, GroupCore, codec, is_majority};
 use crate::log::remains::Remains;
 use crate::log::{self, LogEntry};
 use crate::machine::Machine;
 
-/// What this replica was asked, and what it has been answered.
+/// The number of low bits of a nonce that count within one incarnation.
+const NONCE_COUNTER_BITS: u32 = 20;
+
+/// The questions that peers have asked this replica, and the answers that they have given to it.
 #[derive(Debug, Default)]
-pub(in crate::group) struct Peers {
+pub(in crate::group) struct PeerQueries {
     /// Nodes that are asked besides the known members, which may be old.
-    others: Vec<NodeId>,
-    /// See [`RepairRequest::nonce`].
+    other_nodes: Vec<NodeId>,
+    /// The number in this replica's present questions. An answer with another one is stale.
     pub(in crate::group) nonce: u64,
     /// Each peer's latest answer.
     pub(super) answers: BTreeMap<NodeId, RepairAnswer>,
+    /// Each peer's latest question, until a poll answers it.
     requests: BTreeMap<NodeId, RepairRequest>,
-    /// The snapshot that peers are fetching: its chunks, and the log at the time when it was taken.
-    offer: Option<Box<(Vec<Bytes>, LogSummary)>>,
+    /// The snapshot that peers are fetching from this replica.
+    served_snapshot: Option<Box<ServedSnapshot>>,
+    /// The next poll must ask all peers for the summaries of their logs.
     is_survey_due: bool,
 }
 
-impl Peers {
-    /// The entry if a peer has sent it, or else all that is intact in the damaged copies. `own` is
-    /// this replica's.
-    pub(super) fn copy_of(&self, index: u64, term: u64, own: Option<Remains>) -> Option<Remains> {
-        let decode = |entry: &wire::LogEntry, holes: &[wire::BodyPosition]| {
-            let kind = entry
-                .kind
-                .try_into()
-                .ok()
-                .filter(|_| (entry.index, entry.term) == (index, term))?;
-            let holes = holes
-                .iter()
-                .map(|hole| hole.offset as usize..hole.offset as usize + hole.len as usize);
-            Some(Remains {
-                entry: LogEntry {
-                    index,
-                    term,
-                    kind,
-                    data: entry.data.clone(),
-                },
-                holes: holes.collect(),
-            })
-        };
-        self.answers
+/// A snapshot of this replica's machine, which peers fetch chunk by chunk for their repairs.
+#[derive(Debug)]
+struct ServedSnapshot {
+    chunks: Vec<Bytes>,
+    /// This replica's log at the time when the snapshot was taken.
+    log: LogSummary,
+}
+
+/// The nonce from which the replicas of this `incarnation` count, so that they take no answer to an
+/// earlier incarnation for their own.
+pub(in crate::group) fn first_nonce(incarnation: u64) -> u64 {
+    incarnation << NONCE_COUNTER_BITS
+}
+
+impl PeerQueries {
+    /// Returns the best available copy of the entry with this index and term: the whole entry if a
+    /// peer has sent it, or else all that is intact in the peers' damaged copies and in
+    /// `local_remains`.
+    pub(super) fn best_copy(
+        &self,
+        index: u64,
+        term: u64,
+        local_remains: Option<Remains>,
+    ) -> Option<Remains> {
+        let wanted = LogPosition { index, term };
+        let mut whole_entries = self.answers.values().flat_map(|answer| &answer.entries);
+        if let Some(whole) = whole_entries.find_map(|entry| decode_copy(entry, &[], wanted)) {
+            return Some(whole);
+        }
+
+        let peer_remains = self
+            .answers
             .values()
-            .flat_map(|answer| &answer.entries)
-            .find_map(|entry| decode(entry, &[]))
-            .or_else(|| {
-                let theirs = self.answers.values().flat_map(|answer| &answer.remains);
-                let theirs =
-                    theirs.filter_map(|remains| decode(remains.entry.as_ref()?, &remains.holes));
-                let merged = theirs
-                    .chain(own.filter(|own| own.entry.term == term))
-                    .reduce(Remains::merge)?;
-                if merged.holes.is_empty() {
-                    tracing::info!(index, "an entry is put together from damaged copies");
-                }
-                Some(merged)
-            })
+            .flat_map(|answer| &answer.remains)
+            .filter_map(|remains| decode_copy(remains.entry.as_ref()?, &remains.holes, wanted));
+        let local_remains = local_remains.filter(|remains| remains.entry.term == term);
+        let merged = peer_remains.chain(local_remains).reduce(Remains::merge)?;
+        if merged.holes.is_empty() {
+            tracing::info!(index, "an entry is put together from damaged copies");
+        }
+        Some(merged)
     }
 
     /// The lowest id among the peers that have sent a damaged copy of the entry with this index and
     /// term.
     pub(super) fn first_with_remains(&self, index: u64, term: u64) -> Option<NodeId> {
-        let is_it = |entry: &wire::LogEntry| (entry.index, entry.term) == (index, term);
-        let has = |answer: &&RepairAnswer| {
-            answer
+        for answer in self.answers.values() {
+            let mut entries = answer
                 .remains
                 .iter()
-                .any(|remains| remains.entry.as_ref().is_some_and(is_it))
-        };
-        self.answers.values().find(has).map(|answer| answer.from)
+                .filter_map(|remains| remains.entry.as_ref());
+            if entries.any(|entry| entry.index == index && entry.term == term) {
+                return Some(answer.from);
+            }
+        }
+        None
     }
 
-    /// A peer whose answer passes `test`.
-    pub(super) fn find(&self, test: impl Fn(&RepairAnswer, &LogSummary) -> bool) -> Option<NodeId> {
-        let passes =
-            |answer: &&RepairAnswer| answer.log.as_ref().is_some_and(|log| test(answer, log));
-        self.answers.values().find(passes).map(|answer| answer.from)
+    /// The first peer whose answer, with the summary of its log, passes `test`.
+    pub(super) fn find_peer(
+        &self,
+        test: impl Fn(&RepairAnswer, &LogSummary) -> bool,
+    ) -> Option<NodeId> {
+        for answer in self.answers.values() {
+            if let Some(log) = &answer.log
+                && test(answer, log)
+            {
+                return Some(answer.from);
+            }
+        }
+        None
     }
 
-    /// Has the next poll ask all peers for the summaries of their logs.
-    pub(in crate::group) fn survey(&mut self) {
+    /// Makes the next poll ask all peers for the summaries of their logs.
+    pub(in crate::group) fn request_survey(&mut self) {
         self.is_survey_due = true;
     }
 
+    /// Whether the next poll will ask all peers for the summaries of their logs.
     pub(in crate::group) fn is_survey_due(&self) -> bool {
         self.is_survey_due
     }
@@ -112,8 +131,41 @@ impl Peers {
         self.answers.get(&peer)?.log.as_ref()
     }
 
+    /// Drops the snapshot that peers have been fetching. The next request takes a new one.
     pub(in crate::group) fn release_memory(&mut self) {
-        self.offer = None;
+        self.served_snapshot = None;
+    }
+}
+
+/// Converts a peer's copy of an entry, in which `holes` are damaged. Returns `None` if it is not
+/// the `wanted` entry, or is of an unknown kind.
+fn decode_copy(
+    entry: &wire::LogEntry,
+    holes: &[wire::BodyPosition],
+    wanted: LogPosition,
+) -> Option<Remains> {
+    if entry.index != wanted.index || entry.term != wanted.term {
+        return None;
+    }
+    let entry = LogEntry {
+        index: entry.index,
+        term: entry.term,
+        kind: entry.kind.try_into().ok()?,
+        data: entry.data.clone(),
+    };
+    let holes = holes
+        .iter()
+        .map(|hole| hole.offset as usize..hole.offset as usize + hole.len as usize)
+        .collect();
+    Some(Remains { entry, holes })
+}
+
+/// Converts what is intact of the damaged entry at `index` for an answer.
+fn encode_remains(index: u64, remains: Remains) -> wire::EntryRemains {
+    let holes = remains.holes.into_iter();
+    wire::EntryRemains {
+        entry: Some(remains.entry.into()),
+        holes: holes.map(|hole| log::body_position(index, hole)).collect(),
     }
 }
 
@@ -121,168 +173,211 @@ impl<M: Machine> GroupCore<M> {
     /// Names the cluster's other nodes, so that a repair also finds replicas that were added after
     /// the damaged entry.
     pub(in crate::group) fn set_other_nodes(&mut self, nodes: Vec<NodeId>) {
-        self.peers.others = nodes;
+        self.peer_queries.other_nodes = nodes;
     }
 
-    /// Drops the answers, including those that are still on their way.
+    /// Drops the peers' answers, including those that are still on their way.
     pub(in crate::group) fn forget_answers(&mut self) {
-        self.peers.answers.clear();
-        self.peers.nonce = self.peers.nonce.max(self.options.incarnation << 20) + 1;
+        let queries = &mut self.peer_queries;
+        queries.answers.clear();
+        queries.nonce = queries.nonce.max(first_nonce(self.options.incarnation)) + 1;
     }
 
+    /// Sends `request` to every other node that may have a replica of the group.
     pub(super) fn ask_peers(&self, request: RepairRequest, out: &mut Vec<Effect<M::Effect>>) {
-        let message = self.encode(Kind::Request(RepairRequest {
+        let message = self.encode_repair_message(Kind::Request(RepairRequest {
             from: self.node,
-            nonce: self.peers.nonce,
+            nonce: self.peer_queries.nonce,
             ..request
         }));
-        let mut nodes = [&self.members[..], &self.learners, &self.peers.others].concat();
+
+        let mut nodes = [
+            &self.members[..],
+            &self.learners,
+            &self.peer_queries.other_nodes,
+        ]
+        .concat();
         nodes.sort_unstable();
         nodes.dedup();
-        let others = nodes.into_iter().filter(|node| *node != self.node);
-        out.extend(others.map(|to| Effect::Send {
-            to,
-            message: message.clone(),
-        }));
+        for to in nodes {
+            if to != self.node {
+                let message = message.clone();
+                out.push(Effect::Send { to, message });
+            }
+        }
     }
 
-    fn encode(&self, kind: Kind) -> Bytes {
+    /// Encodes a question or an answer, with this replica's recovery epoch.
+    fn encode_repair_message(&self, kind: Kind) -> Bytes {
         codec::encode_repair(&RepairMessage {
             recovery_epoch: self.recovery_epoch(),
             kind: Some(kind),
         })
     }
 
+    /// Keeps a peer's question for the next poll to answer, or records a peer's answer.
     pub(in crate::group) fn receive_repair(&mut self, message: RepairMessage) {
-        // A forced recovery can give an index and a term to a second entry.
-        match message
-            .kind
-            .filter(|_| message.recovery_epoch == self.recovery_epoch())
-        {
+        // A forced recovery can give an index and a term to a second entry, so copies from another
+        // epoch are of no use.
+        if message.recovery_epoch != self.recovery_epoch() {
+            return;
+        }
+
+        match message.kind {
             Some(Kind::Request(request)) => {
+                // A replica that asks such questions does not lead.
                 if self.leader() == Some(request.from) && request.from != self.node {
                     self.forget_leader();
                 }
-                self.peers.requests.insert(request.from, request);
+                self.peer_queries.requests.insert(request.from, request);
             }
-            Some(Kind::Answer(answer)) if answer.nonce == self.peers.nonce => {
-                self.peers.answers.insert(answer.from, answer);
-                self.resume_if_best();
+            Some(Kind::Answer(answer)) if answer.nonce == self.peer_queries.nonce => {
+                self.peer_queries.answers.insert(answer.from, answer);
+                self.take_vote_back_if_needed();
             }
             Some(Kind::Answer(_)) | None => {}
         }
     }
 
-    pub(super) fn answer_requests(
+    /// Sends this replica's survey if one is due, and answers the peers' questions.
+    pub(super) fn poll_peer_queries(
         &mut self,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
-        if std::mem::take(&mut self.peers.is_survey_due) {
+        if self.peer_queries.is_survey_due {
+            self.peer_queries.is_survey_due = false;
+            // Every answer has a summary, so a survey is a request for nothing.
             self.ask_peers(RepairRequest::default(), out);
         }
-        while let Some((to, request)) = self.peers.requests.pop_first() {
-            let answer = self.answer(&request)?;
-            out.push(Effect::Send {
-                to,
-                message: self.encode(Kind::Answer(answer)),
-            });
+
+        while let Some((to, request)) = self.peer_queries.requests.pop_first() {
+            let answer = self.answer_request(&request)?;
+            let message = self.encode_repair_message(Kind::Answer(answer));
+            out.push(Effect::Send { to, message });
         }
         Ok(())
     }
 
-    fn answer(&mut self, request: &RepairRequest) -> Result<RepairAnswer, Error> {
-        let mut answer = RepairAnswer::default();
+    /// Builds the answer to `request`: about [`STEP_BYTES`] of the wanted entries, the summary of
+    /// this log, and a snapshot chunk if this replica is asked for one.
+    fn answer_request(&mut self, request: &RepairRequest) -> Result<RepairAnswer, Error> {
+        let mut answer = RepairAnswer {
+            from: self.node,
+            nonce: request.nonce,
+            ..RepairAnswer::default()
+        };
+
         let mut bytes = 0;
         for wanted in &request.entries {
             if bytes >= STEP_BYTES {
                 break;
             }
-            let index = wanted.index;
-            match self.raw.mut_store().entry(index) {
-                Ok(Some(entry)) if entry.term == wanted.term => {
-                    bytes += entry.data.len();
-                    answer.entries.push(entry.into());
-                    continue;
-                }
-                Ok(_) => {}
-                Err(error @ log::Error::Corrupt { .. }) => {
-                    self.damage = Some(error.into());
-                    let Ok(remains) = self.remains(index) else {
-                        continue;
-                    };
-                    if let Some(Remains { entry, holes }) = remains {
-                        bytes += entry.data.len();
-                        let holes = holes
-                            .into_iter()
-                            .map(|hole| log::body_position(index, hole))
-                            .collect();
-                        answer.remains.push(wire::EntryRemains {
-                            entry: Some(entry.into()),
-                            holes,
-                        });
-                    }
-                }
-                Err(log::Error::Unreadable { .. }) => continue,
-                Err(error) => return Err(error.into()),
-            }
-            answer.absent.push(index);
-            answer
-                .freed
-                .extend((index <= self.applied && !self.machine.is_live(index)).then_some(index));
+            bytes += self.add_entry_to_answer(*wanted, &mut answer)?;
         }
-        let log = self.summary();
+
+        let log = self.log_summary();
         if request.snapshot_from == self.node && !log.lacks_machine {
-            answer.chunk = Some(self.chunk(request, &log));
+            answer.chunk = Some(self.serve_snapshot_chunk(request, &log));
         }
-        Ok(RepairAnswer {
-            from: self.node,
-            nonce: request.nonce,
-            log: Some(log),
-            ..answer
-        })
+        answer.log = Some(log);
+        Ok(answer)
     }
 
-    pub(super) fn remains(&self, index: u64) -> Result<Option<Remains>, log::Error> {
-        let view = self.raw.store();
-        view.store()
-            .remains(self.group, view.state.generation, index)
+    /// Adds to `answer` what this replica has of the `wanted` entry, or that it lacks the entry.
+    /// Returns the size of the data that was added.
+    ///
+    /// After an error of the device, the answer says nothing about the entry. The peer must not
+    /// give it up as lost, because a later read may succeed.
+    fn add_entry_to_answer(
+        &mut self,
+        wanted: LogPosition,
+        answer: &mut RepairAnswer,
+    ) -> Result<usize, Error> {
+        let index = wanted.index;
+        let mut bytes = 0;
+        match self.raw_node.mut_store().entry(index) {
+            Ok(Some(entry)) if entry.term == wanted.term => {
+                bytes = entry.data.len();
+                answer.entries.push(entry.into());
+                return Ok(bytes);
+            }
+            // The log has no entry at this index, or one of another term.
+            Ok(_) => {}
+            Err(error @ log::Error::Corrupt { .. }) => {
+                self.damage = Some(error.into());
+                match self.read_remains(index) {
+                    Ok(Some(remains)) => {
+                        bytes = remains.entry.data.len();
+                        answer.remains.push(encode_remains(index, remains));
+                    }
+                    Ok(None) => {}
+                    Err(_) => return Ok(0),
+                }
+            }
+            Err(log::Error::Unreadable { .. }) => return Ok(0),
+            Err(error) => return Err(error.into()),
+        }
+
+        answer.absent.push(index);
+        if index <= self.applied && !self.machine.is_live(index) {
+            answer.freed.push(index);
+        }
+        Ok(bytes)
     }
 
-    /// The requested chunk of the snapshot on offer, or the first one if the request is for another
-    /// snapshot.
-    fn chunk(&mut self, request: &RepairRequest, log: &LogSummary) -> RepairChunk {
-        // Machines that have applied the same entries have the same snapshot.
-        let offer = self
-            .peers
-            .offer
-            .get_or_insert_with(|| Box::new((self.machine.snapshot(), log.clone())));
-        let (chunks, log) = &**offer;
-        let number = if request.offer == log.applied {
+    /// Reads what is intact of this replica's damaged entry at `index`.
+    pub(super) fn read_remains(&self, index: u64) -> Result<Option<Remains>, log::Error> {
+        let store = self.raw_node.store().store();
+        store.remains(self.group, self.state().generation, index)
+    }
+
+    /// Returns the requested chunk of the snapshot that this replica serves, or its first chunk if
+    /// the request is for another snapshot. Takes a snapshot if none is being served; `log`
+    /// describes this replica's log now.
+    fn serve_snapshot_chunk(&mut self, request: &RepairRequest, log: &LogSummary) -> RepairChunk {
+        let snapshot = self.peer_queries.served_snapshot.get_or_insert_with(|| {
+            Box::new(ServedSnapshot {
+                chunks: self.machine.snapshot(),
+                log: log.clone(),
+            })
+        });
+
+        // The applied index identifies a snapshot: machines that have applied the same entries have
+        // the same one.
+        let offer = snapshot.log.applied;
+        let number = if request.offer == offer {
             request.chunk
         } else {
             0
         };
-        let is_last = number as usize + 1 >= chunks.len();
-        let data = chunks.get(number as usize).cloned().unwrap_or_default();
-        let chunk = RepairChunk {
-            offer: log.applied,
+        let mut chunk = RepairChunk {
+            offer,
             number,
-            data,
-            log: is_last.then(|| log.clone()),
+            data: snapshot
+                .chunks
+                .get(number as usize)
+                .cloned()
+                .unwrap_or_default(),
+            log: None,
         };
-        self.peers.offer.take_if(|_| is_last);
+
+        let is_last = number as usize + 1 >= snapshot.chunks.len();
+        if is_last {
+            chunk.log = Some(snapshot.log.clone());
+            self.peer_queries.served_snapshot = None;
+        }
         chunk
     }
 
-    fn summary(&self) -> LogSummary {
-        let view = self.raw.store();
+    /// Describes this replica's log for its peers.
+    fn log_summary(&self) -> LogSummary {
         let lacks_machine = self
             .repair
             .as_ref()
             .is_some_and(|repair| repair.lacks_machine);
         LogSummary {
-            terms: view.state.terms.clone(),
-            last_index: view.stored_last(),
+            terms: self.state().terms.clone(),
+            last_index: self.raw_node.store().stored_last(),
             applied: self.applied,
             voters: self.members.clone(),
             learners: self.learners.clone(),
@@ -294,58 +389,79 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Called for each tick in the log-loss state, with the number of those.
+    /// Makes a salvaged replica survey its peers' logs every [`RETRY_TICKS`]. `ticks` is the number
+    /// of ticks that it has spent in the log-loss state.
     pub(in crate::group) fn tick_survey(&mut self, ticks: u64) {
-        if self.raw.store().state.is_salvaged && ticks.is_multiple_of(RETRY_TICKS) {
+        if self.state().is_salvaged && ticks.is_multiple_of(RETRY_TICKS) {
             self.forget_answers();
-            self.peers.survey();
+            self.peer_queries.request_survey();
         }
     }
 
-    /// Takes the vote back if this is the next salvaged replica that the group needs for a
-    /// majority.
-    fn resume_if_best(&mut self) {
-        if !self.raw.store().state.is_salvaged
-            || self.is_repairing()
-            || !self.members.contains(&self.node)
-        {
+    /// Ends the log-loss state if this is the next salvaged replica that the group needs for a
+    /// majority. The module's documentation says why that is safe.
+    fn take_vote_back_if_needed(&mut self) {
+        let is_voter = self.members.contains(&self.node);
+        if !self.state().is_salvaged || self.is_repairing() || !is_voter {
             return;
         }
-        let others = self.members.iter().filter(|member| **member != self.node);
-        let logs =
-            others.map(|member| Some((*member, self.peers.answers.get(member)?.log.as_ref()?)));
-        let Some(logs) = logs.collect::<Option<Vec<_>>>() else {
+        let Some(peer_logs) = self.logs_of_all_other_voters() else {
             return;
         };
-        let own = (end_of(&self.summary()), self.node);
-        let voting = logs
-            .iter()
-            .filter(|(_, log)| !log.may_have_lost_log)
+
+        let voting_count = peer_logs
+            .values()
+            .filter(|log| !log.may_have_lost_log)
             .count();
-        let ends = logs
-            .iter()
-            .filter(|(_, log)| !log.may_have_lost_log)
-            .map(|(_, log)| end_of(log));
-        let best_end = ends.fold(own.0, Ord::max);
-        // A peer that has applied its own removal never takes its vote back. It is not needed if a
-        // voter has all it has.
-        let stands_aside =
-            |peer: &NodeId, log: &LogSummary| !log.voters.contains(peer) && end_of(log) <= best_end;
-        let is_best = logs.iter().all(|(peer, log)| {
-            !log.may_have_lost_log || (end_of(log), *peer) < own || stands_aside(peer, log)
-        });
+        let lacks_majority = !is_majority(voting_count, self.members.len());
+        // A sole voter is not revived by a survey, and a pair needs none of this while one of the
+        // two has its vote.
+        let is_alone = peer_logs.is_empty();
+        let has_intact_partner = peer_logs.len() == 1 && voting_count == 1;
+        let is_vote_needed = lacks_majority && !is_alone && !has_intact_partner;
+
         // While a leader extends the logs, their order is not stable.
-        let is_stable =
-            self.leader().is_none() || logs.iter().all(|(_, log)| log.applied <= self.applied);
-        // A pair needs none of this while one of the two has its vote.
-        let is_needed = 2 * voting <= self.members.len() && logs.len() > voting.min(1);
-        if is_needed && is_best && is_stable {
+        let is_order_stable =
+            self.leader().is_none() || peer_logs.values().all(|log| log.applied <= self.applied);
+
+        if is_vote_needed && is_order_stable && self.has_best_log_without_vote(&peer_logs) {
             tracing::error!(
                 group = self.group,
                 "most replicas have an old or damaged log: the group goes on with the most \
                  complete one, and what none of them has is lost"
             );
-            self.clear_log_loss();
+            self.begin_log_loss_exit();
         }
+    }
+
+    /// The summaries of the other voters' logs. `None` until all of these voters have answered.
+    fn logs_of_all_other_voters(&self) -> Option<BTreeMap<NodeId, &LogSummary>> {
+        let mut logs = BTreeMap::new();
+        for &voter in &self.members {
+            if voter != self.node {
+                logs.insert(voter, self.peer_queries.log_of(voter)?);
+            }
+        }
+        Some(logs)
+    }
+
+    /// Whether this replica has the most up-to-date log of the voters in the log-loss state. Of
+    /// equal logs, that on the node with the higher id counts as better.
+    fn has_best_log_without_vote(&self, peer_logs: &BTreeMap<NodeId, &LogSummary>) -> bool {
+        let local_end = self.stored_log_end();
+        let voting_logs = peer_logs.values().filter(|log| !log.may_have_lost_log);
+        let best_voting_end = voting_logs
+            .map(|log| LogEnd::of_summary(log))
+            .fold(local_end, Ord::max);
+
+        let mut rivals = peer_logs.iter().filter(|(_, log)| log.may_have_lost_log);
+        rivals.all(|(peer, log)| {
+            let peer_end = LogEnd::of_summary(log);
+            let is_worse = (peer_end, *peer) < (local_end, self.node);
+            // A peer that has applied its own removal never takes its vote back. It is not needed
+            // if a voter has all that it has.
+            let is_dispensable = !log.voters.contains(peer) && peer_end <= best_voting_end;
+            is_worse || is_dispensable
+        })
     }
 }

@@ -19,7 +19,7 @@ proptest! {
         for (is_back, by) in steps {
             let before = clock.time_ms();
             let next = if is_back { now.saturating_sub(by) } else { now + by };
-            clock = clock.at(next, SAME);
+            clock = clock.advanced_to(next, SAME);
             prop_assert!(clock.time_ms() >= next);
             if next >= now {
                 let passed = next - now;
@@ -40,10 +40,10 @@ proptest! {
         let clock = Clock::start(now, SAME, now + ahead, Some(0));
         let due = clock.time_ms() + wait;
         let comes = clock.local_time_ms(due);
-        prop_assert!(clock.at(comes, SAME).time_ms() >= due);
-        prop_assert!(wait == 0 || clock.at(comes - 2, SAME).time_ms() < due, "it came earlier");
+        prop_assert!(clock.advanced_to(comes, SAME).time_ms() >= due);
+        prop_assert!(wait == 0 || clock.advanced_to(comes - 2, SAME).time_ms() < due, "it came earlier");
         // A second prediction, made halfway, gives almost the same time.
-        let again = clock.at(now + (comes - now) / 2, SAME).local_time_ms(due);
+        let again = clock.advanced_to(now + (comes - now) / 2, SAME).local_time_ms(due);
         prop_assert!(again.abs_diff(comes) <= 2, "{again}, not {comes}");
     }
 }
@@ -53,7 +53,7 @@ fn a_group_clock_that_is_ahead_converges_to_the_nodes_clock() {
     let mut clock = Clock::start(0, SAME, HOUR, Some(0));
     for minute in 1..=100 * 60 {
         assert!(clock.ahead_ms() > 0, "after {minute} minutes");
-        clock = clock.at(minute * 60_000, SAME);
+        clock = clock.advanced_to(minute * 60_000, SAME);
     }
     assert_eq!(clock.ahead_ms(), 0);
 }
@@ -99,14 +99,14 @@ fn a_dispute_and_its_end_advance_the_time_by_no_more_than_has_elapsed() {
     let stamp = REAL - HOUR / 2;
     for own in [REAL, REAL + 2 * HOUR, REAL - 2 * HOUR, 0] {
         let disputed = ClockOffset::Disputed { earliest_ms: 0 };
-        let clock = Clock::start(own, disputed, stamp, Some(0)).at(own + 1_000, disputed);
+        let clock = Clock::start(own, disputed, stamp, Some(0)).advanced_to(own + 1_000, disputed);
         assert_eq!(
             (clock.time_ms(), clock.lag_ms(disputed)),
             (stamp + 1_000, None)
         );
 
         let agreed = ClockOffset::Agreed(REAL.cast_signed() - own.cast_signed());
-        let clock = clock.at(own + 2_000, agreed);
+        let clock = clock.advanced_to(own + 2_000, agreed);
         assert_eq!(
             (clock.time_ms(), clock.lag_ms(agreed)),
             (stamp + 2_000, Some(HOUR / 2))

@@ -246,7 +246,7 @@ fn a_new_leader_of_a_pair_does_not_rely_on_a_partner_whose_log_report_it_has_mis
             let (from, _, packet) = &world.packets[0];
             match *from == lost
                 && is_report(packet)
-                && world.core(intact).raw.raft.state == StateRole::Leader
+                && world.core(intact).raw_node.raft.state == StateRole::Leader
             {
                 true => world.lose(0),
                 false => world.receive(0),

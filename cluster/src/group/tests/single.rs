@@ -1,5 +1,7 @@
 //! A group of one, without a network.
 
+use bytes::Buf;
+
 use super::*;
 use crate::version::Versions;
 

@@ -308,7 +308,7 @@ fn a_snapshot_that_has_not_fitted_is_refused_until_there_is_room_or_it_is_smalle
     // Offers a snapshot of 4,000 bytes. Returns how many of its four entries were taken, unless it
     // was refused at once.
     let offer = |announced_bytes: u64, usable: u64| {
-        disk_space.measured(FreeSpace {
+        disk_space.record_measurement(FreeSpace {
             above_alarm: 0,
             usable,
         });

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use bytes::BytesMut;
+use bytes::{Buf, BufMut, BytesMut};
 
 use super::*;
 use crate::log::LogEntry;
@@ -317,7 +317,7 @@ impl World {
                     self.confirmed.push(value);
                     let replica = self.replicas.get_mut(&node).expect("a known node");
                     let core = replica.core.as_mut().expect("it has just been polled");
-                    let (_, payload, _) = core
+                    let Payload { data: payload, .. } = core
                         .payload(index)
                         .expect("a healthy store")
                         .expect("an applied entry is readable");
@@ -402,7 +402,8 @@ impl World {
             } => {
                 let generation = self.generation;
                 self.generation += 1;
-                let snapshot_index = snapshot_index(&message).expect("it announces a snapshot");
+                let snapshot_index =
+                    codec::announced_snapshot_index(&message).expect("it announces a snapshot");
                 let mut writes: Vec<Write> = entries
                     .into_iter()
                     .map(|entry| Write::Append {

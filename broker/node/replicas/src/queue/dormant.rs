@@ -175,7 +175,7 @@ impl Dormant {
         for at in 0..self.group.members().len() {
             let member = self.group.members()[at];
             if is_doubtful(member) {
-                self.group.doubt(member);
+                self.group.forget_peer(member);
             }
         }
         // A leader has dealt with the nodes that were down when it fell dormant.
@@ -191,7 +191,7 @@ impl Dormant {
         // An outage must not count as time in which the queue was unused, and a new term starts
         // that time again.
         if queue.settings.expires_ms.is_some() && !facts.reaches_majority(self.group.members()) {
-            self.group.depose(own);
+            self.group.forget_leadership_of(own);
         }
     }
 
@@ -201,7 +201,7 @@ impl Dormant {
             .members()
             .iter()
             .copied()
-            .filter(|member| facts.is_up(*member) && !self.group.is_level(*member))
+            .filter(|member| facts.is_up(*member) && !self.group.has_same_log(*member))
     }
 
     pub(super) fn digest(&self, own: NodeId, queue: &Queue) -> Digest {
@@ -331,7 +331,7 @@ impl Dormant {
             .filter(|member| *member != own);
         self.group.leader() == Some(own)
             && others.any(|member| {
-                is_better(member) && self.group.is_level(member) && !facts.drains(member)
+                is_better(member) && self.group.has_same_log(member) && !facts.drains(member)
             })
     }
 
@@ -434,7 +434,7 @@ impl Dormant {
             }
         });
         let may_take_over =
-            |voter: &NodeId| listing == Listing::Leader && self.group.is_level(*voter);
+            |voter: &NodeId| listing == Listing::Leader && self.group.has_same_log(*voter);
         let role = match listing {
             Listing::Leader => "leader",
             _ if status.leader.is_some() || facts.reaches_majority(voters) => "follower",

@@ -404,7 +404,7 @@ impl Handle {
             Inner {
                 queue,
                 state: State::Dormant(record, _),
-            } if !record.group.is_level(peer) => Some(record.digest(own, queue)),
+            } if !record.group.has_same_log(peer) => Some(record.digest(own, queue)),
             _ => None,
         }
     }

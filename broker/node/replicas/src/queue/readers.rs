@@ -360,7 +360,7 @@ impl Driver for Readers {
         holes
             .iter()
             .for_each(|(entry, holes)| stream.mark_holes(*entry, holes));
-        let counts = stream.count_missing(lost, |index| Some(log.entry_with_holes(index)?.1));
+        let counts = stream.count_missing(lost, |index| Some(log.entry_with_holes(index)?.data));
         log.end()?;
         counts
             .into_iter()

@@ -902,7 +902,11 @@ impl MessageSource for Log<'_> {
     }
 
     fn read(&mut self, at: LogRef) -> Option<Bytes> {
-        let (_, payload, holes) = self.entry_with_holes(at.index)?;
+        let Payload {
+            data: payload,
+            holes,
+            ..
+        } = self.entry_with_holes(at.index)?;
         payload
             .get(at.range())
             .filter(|_| !record::is_in_hole(&holes, at.range()))
@@ -922,7 +926,11 @@ impl StreamLog for Log<'_> {
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
         // The caller reads any message of the entry, so the queue must have removed those that are
         // lost.
-        let (time_ms, payload, holes) = self.entry_with_holes(index)?;
+        let Payload {
+            time_ms,
+            data: payload,
+            holes,
+        } = self.entry_with_holes(index)?;
         (holes.is_empty() || !self.core.machine().has_messages_in(index, &holes))
             .then_some((time_ms, payload))
     }

@@ -53,7 +53,8 @@ impl QueueReplica {
         let salvage_since = machine.base().salvage_since;
         let mut log = Log::of(&mut self.shell);
         let holes = |index: &u64| {
-            Some((*index, log.entry_with_holes(*index)?.2)).filter(|(_, holes)| !holes.is_empty())
+            Some((*index, log.entry_with_holes(*index)?.holes))
+                .filter(|(_, holes)| !holes.is_empty())
         };
         self.partial_entries = lost.iter().filter_map(holes).collect();
         log.end()?;

@@ -92,7 +92,7 @@ impl QueueReplica {
         let mut deadline_ms = u64::MAX;
         let loaded = environment
             .io
-            .load((queue.group, founders), machine, options, |core| {
+            .load(queue.group, founders, machine, options, |core| {
                 deadline_ms = dormant::deadline_ms(core, facts.now_ms);
                 // Only the actor of a sole replica tells the operator that it has begun anew.
                 let may_be_empty = !may_have_lost_log && queue.placement_epoch() == 0;
@@ -127,7 +127,7 @@ impl QueueReplica {
             .leader()
             .filter(|leader| record.is_behind && *leader != io.node)
         {
-            record.group.depose(leader);
+            record.group.forget_leadership_of(leader);
         }
         let beginning = match record.group.leader() {
             Some(leader) if leader == io.node => {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use actix::prelude::*;
 use bytes::Bytes;
-use warren_cluster::group::panic_if_told;
+use warren_cluster::group::panic_if_injected;
 use warren_directory::clock::own_ms;
 use warren_directory::contain::contain;
 use warren_directory::directory::Inbound;
@@ -89,7 +89,7 @@ impl Handler<Inbound> for TransientActor {
     fn handle(&mut self, message: Inbound, ctx: &mut Self::Context) {
         self.contained(ctx, |actor, ctx, now| {
             if let Inbound::Batch { bytes, .. } = &message {
-                panic_if_told(actor.panics_on.as_deref(), bytes);
+                panic_if_injected(actor.panics_on.as_deref(), bytes);
             }
             let ends = matches!(message, Inbound::Stop { .. });
             actor.core.handle(message, now);

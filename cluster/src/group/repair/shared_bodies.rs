@@ -1,0 +1,78 @@
+//! What the repairs of one node know about shared bodies.
+//!
+//! The store keeps a shared body once for all groups. So one read verifies it, and one answer
+//! repairs it, for all groups that hold it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::log::bodies::BodyKey;
+
+/// A node remembers this many verified bodies, which take about 1 MiB, and then begins anew.
+const VERIFIED_MAX: usize = 1 << 14;
+
+/// The shared bodies that a node's repairs have asked for or verified. With it, the groups that
+/// hold a body do not each read it and fetch it again.
+#[derive(Debug, Default)]
+pub struct RepairedBodies {
+    /// The bodies for which some repair has asked its peers.
+    requested: Mutex<BTreeSet<BodyKey>>,
+    /// The bodies that some repair has recently read without an error.
+    verified: Mutex<BTreeSet<BodyKey>>,
+}
+
+impl RepairedBodies {
+    /// Whether a repair has recently read this body without an error.
+    pub(super) fn is_verified(&self, key: &BodyKey) -> bool {
+        self.verified.lock().contains(key)
+    }
+
+    /// Records that these bodies were read without an error.
+    pub(super) fn mark_verified(&self, keys: impl Iterator<Item = BodyKey>) {
+        let mut verified = self.verified.lock();
+        if verified.len() >= VERIFIED_MAX {
+            verified.clear();
+        }
+        verified.extend(keys);
+    }
+}
+
+/// The shared bodies that one repair has asked for on behalf of its node. Dropping the reservation
+/// lets other repairs ask for them.
+#[derive(Debug, Default)]
+pub(super) struct BodyReservation {
+    bodies: Arc<RepairedBodies>,
+    keys: Vec<BodyKey>,
+}
+
+impl BodyReservation {
+    /// Creates a reservation that holds no body yet.
+    pub(super) fn new(bodies: Arc<RepairedBodies>) -> Self {
+        let keys = Vec::new();
+        Self { bodies, keys }
+    }
+
+    /// Reserves those of `keys` that are not reserved yet, and returns their number.
+    pub(super) fn reserve(&mut self, keys: &[BodyKey]) -> usize {
+        let mut requested = self.bodies.requested.lock();
+        let old_count = self.keys.len();
+        for key in keys {
+            let is_new = requested.insert(*key);
+            if is_new {
+                self.keys.push(*key);
+            }
+        }
+        self.keys.len() - old_count
+    }
+}
+
+impl Drop for BodyReservation {
+    fn drop(&mut self) {
+        let mut requested = self.bodies.requested.lock();
+        for key in &self.keys {
+            requested.remove(key);
+        }
+    }
+}

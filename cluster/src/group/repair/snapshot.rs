@@ -1,0 +1,272 @@
+//! Gives a repairing replica a new machine, because its snapshot is damaged or it cannot apply an
+//! entry. The machine comes from a peer's snapshot, or as a last resort from the stored entries.
+
+use bytes::Bytes;
+use warren_proto::transport::LogSummary;
+
+use super::{Repair, StepResult};
+use crate::NodeId;
+use crate::group::compaction::{gaps, restore_from_chunks};
+use crate::group::forced_recovery::replay_entry;
+use crate::group::terms::{self, LogEnd};
+use crate::group::{Effect, Error, GroupCore};
+use crate::log::{self, Write};
+use crate::machine::Machine;
+
+/// A peer's snapshot that is being fetched.
+#[derive(Debug)]
+pub(super) struct Download {
+    /// The peer that serves the snapshot.
+    pub(super) from: NodeId,
+    /// The index of the snapshot that `chunks` belong to; 0 before the first chunk.
+    pub(super) offer: u64,
+    /// The chunks that have arrived, in their order.
+    pub(super) chunks: Vec<Bytes>,
+}
+
+impl Repair {
+    /// Begins to fetch the snapshot of the peer `from`, unless a download is in progress.
+    pub(super) fn start_download(&mut self, from: NodeId) {
+        if self.download.is_none() {
+            self.download = Some(Download {
+                from,
+                offer: 0,
+                chunks: Vec::new(),
+            });
+            self.has_asked = false;
+        }
+    }
+}
+
+impl<M: Machine> GroupCore<M> {
+    /// Whether the machine of the peer with this `log` can take the place of the compacted part of
+    /// this replica's log.
+    fn can_adopt_machine(&self, log: &LogSummary) -> bool {
+        if log.lacks_machine || log.applied < self.applied {
+            return false;
+        }
+
+        // A peer that has applied less than is compacted here must have the entries in between.
+        let state = self.state();
+        let has_compacted_entries = log.last_index >= state.compacted_index
+            && terms::at(&log.terms, state.compacted_index) == state.compacted_term;
+        log.applied >= state.compacted_index || has_compacted_entries
+    }
+
+    /// Takes the next step towards replacing a damaged snapshot: starts a download from a peer that
+    /// has a usable one. If no replica has one, the replica with the most up-to-date log rebuilds
+    /// its machine from the entries that it still has.
+    pub(super) fn replace_damaged_snapshot(
+        &mut self,
+        repair: &mut Repair,
+        writes: &mut Vec<Write>,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) -> Result<StepResult, Error> {
+        if let Some(peer) = self
+            .peer_queries
+            .find_peer(|_, log| self.can_adopt_machine(log))
+        {
+            repair.start_download(peer);
+            return Ok(StepResult::Waiting);
+        }
+        if !self.must_rebuild_machine(repair) {
+            return Ok(StepResult::Waiting);
+        }
+
+        tracing::error!(
+            group = self.group,
+            "no replica has the snapshot: it is rebuilt from the stored entries"
+        );
+        self.replay_stored_entries()?;
+
+        let state = self.state();
+        let log = LogSummary {
+            applied: state.snapshot_index,
+            terms: state.terms.clone(),
+            voters: state.voters.clone(),
+            learners: state.learners.clone(),
+            ..LogSummary::default()
+        };
+        self.adopt_machine(log, repair, writes, out)?;
+        Ok(StepResult::Advanced)
+    }
+
+    /// Whether all nodes that can have a replica have answered, and this one has the most
+    /// up-to-date log of those that lack their machines. The higher node id breaks a tie.
+    fn must_rebuild_machine(&self, repair: &Repair) -> bool {
+        let local_rank = (self.stored_log_end(), self.node);
+        self.have_all_holders_answered(repair, |answer| {
+            let Some(log) = &answer.log else {
+                return false;
+            };
+            !log.lacks_machine || (LogEnd::of_summary(log), answer.from) < local_rank
+        })
+    }
+
+    /// Applies the stored entries that the damaged snapshot had covered to the empty machine, and
+    /// tells the machine wherever entries are missing or corrupt.
+    fn replay_stored_entries(&mut self) -> Result<(), Error> {
+        let store = self.raw_node.store().store().clone();
+        let generation = self.state().generation;
+        let snapshot_index = self.state().snapshot_index;
+
+        let mut next_index = 1;
+        while next_index <= snapshot_index {
+            // A size limit of 0 reads only the first stored entry of the range.
+            let indexes = next_index..snapshot_index + 1;
+            let next_entry = match store.entries(self.group, generation, indexes, 0) {
+                Ok(mut entries) => entries.pop(),
+                Err(log::Error::Corrupt { index, .. }) => {
+                    self.machine.apply_lost(snapshot_index);
+                    next_index = index + 1;
+                    continue;
+                }
+                // Any other error is made fatal, so that it does not start another repair.
+                Err(error) => return Err(Error::Log(log::Error::Io(error.to_string()))),
+            };
+            let Some(entry) = next_entry else {
+                self.machine.apply_lost(snapshot_index);
+                break;
+            };
+
+            if entry.index > next_index {
+                self.machine.apply_lost(snapshot_index);
+            }
+            replay_entry(
+                self.group,
+                &entry,
+                &mut self.machine,
+                &self.options.versions,
+            )?;
+            next_index = entry.index + 1;
+        }
+        Ok(())
+    }
+
+    /// Takes the next chunk of the snapshot that is being downloaded from the answers, and installs
+    /// the snapshot once it is complete. Only that counts as an advance.
+    pub(super) fn continue_download(
+        &mut self,
+        repair: &mut Repair,
+        writes: &mut Vec<Write>,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) -> Result<StepResult, Error> {
+        let Some(download) = &mut repair.download else {
+            return Ok(StepResult::Waiting);
+        };
+        if self.is_down(download.from) {
+            // Forget the answer too, so that the next download is from another peer.
+            self.peer_queries.answers.remove(&download.from);
+            repair.download = None;
+            return Ok(StepResult::Waiting);
+        }
+
+        let answer = self.peer_queries.answers.get_mut(&download.from);
+        let Some(chunk) = answer.and_then(|answer| answer.chunk.take()) else {
+            return Ok(StepResult::Waiting);
+        };
+        if chunk.number == 0 && chunk.offer != download.offer {
+            // The peer has begun to serve another snapshot.
+            download.offer = chunk.offer;
+            download.chunks = Vec::new();
+        }
+        if chunk.offer != download.offer || chunk.number as usize != download.chunks.len() {
+            return Ok(StepResult::Waiting);
+        }
+        download.chunks.push(chunk.data);
+        repair.has_asked = false;
+
+        // Only the last chunk comes with the summary of the peer's log.
+        let Some(log) = chunk.log else {
+            repair.ticks_without_progress = 0;
+            return Ok(StepResult::Waiting);
+        };
+        let chunks = std::mem::take(&mut download.chunks);
+        repair.download = None;
+        if !self.can_adopt_machine(&log) {
+            return Ok(StepResult::Waiting);
+        }
+
+        if log.applied > 0 {
+            let versions = &self.options.versions;
+            restore_from_chunks(
+                self.group,
+                log.applied,
+                &chunks,
+                &mut self.machine,
+                versions,
+            )?;
+        }
+        self.adopt_machine(log, repair, writes, out)?;
+        Ok(StepResult::Advanced)
+    }
+
+    /// Stores the machine, which has applied the log that `log` describes, as this replica's
+    /// snapshot. Keeps the entries that are still needed, and marks those that may be missing as
+    /// unverified.
+    fn adopt_machine(
+        &mut self,
+        log: LogSummary,
+        repair: &mut Repair,
+        writes: &mut Vec<Write>,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) -> Result<(), Error> {
+        let applied = log.applied;
+        assert!(
+            applied >= self.applied,
+            "a repair never undoes applied entries"
+        );
+        let old_snapshot_index = self.state().snapshot_index;
+        let old_last_index = self.raw_node.store().stored_last();
+
+        // Up to `splice_index`, the log becomes that of the machine's source. This replica's later
+        // entries stay only if both logs have the same entry at that index.
+        let splice_index = applied.max(self.state().compacted_index);
+        let keeps_tail = splice_index <= old_last_index
+            && self.term_at(splice_index) == terms::at(&log.terms, splice_index);
+        let last_index = if keeps_tail { old_last_index } else { applied };
+
+        let unneeded_ranges = gaps(1..applied.min(old_last_index) + 1, &self.machine.live());
+        writes.push(self.remove_write(unneeded_ranges));
+        self.splice_state(&log, splice_index);
+
+        let stamp = self.machine.stamp();
+        self.last_time_ms = self.last_time_ms.max(stamp.time_ms);
+        self.version = self.version.max(stamp.version);
+        self.applied = applied;
+        self.members = log.voters;
+        self.learners = log.learners;
+        self.freed.clear();
+
+        self.store_snapshot(writes);
+        self.truncate_after(last_index, writes)?;
+        self.mark_unverified(old_snapshot_index.min(applied) + 1..splice_index + 1);
+        repair.lacks_machine = false;
+        out.push(Effect::Members);
+        out.push(Effect::Restored);
+        Ok(())
+    }
+
+    /// Makes the replica state describe a log that is compacted as far as `log` is applied, and
+    /// that has the terms of `log` up to `splice_index`.
+    fn splice_state(&mut self, log: &LogSummary, splice_index: u64) {
+        let state = self.state_mut();
+        let adopted_terms = log.terms.iter().filter(|start| start.index <= splice_index);
+        let later_terms = state
+            .terms
+            .iter()
+            .filter(|start| start.index > splice_index);
+        state.terms = adopted_terms.chain(later_terms).copied().collect();
+
+        let applied_term = terms::at(&log.terms, log.applied);
+        state.compacted_index = log.applied;
+        state.compacted_term = applied_term;
+        state.retained_bytes = 0;
+
+        // A replica's term is never lower than that of an entry in its log.
+        if state.term < applied_term {
+            state.term = applied_term;
+            state.vote = raft::INVALID_ID;
+        }
+    }
+}

@@ -268,6 +268,57 @@ fn modules_do_not_use_each_other_in_cycles() {
     }
 }
 
+/// The file that the path `parent::name` leads to: the submodule `name` if `files` has one, or else
+/// `parent` itself, which defines the name or exports it again.
+fn file_behind(files: &BTreeSet<&str>, parent: &str, name: &str) -> String {
+    let submodule = format!("{parent}/{name}");
+    if files.contains(submodule.as_str()) {
+        submodule
+    } else {
+        parent.to_owned()
+    }
+}
+
+/// Which file of the metadata machine uses which others. A file counts as using its submodules, so
+/// an import of what `metadata.rs` exports again closes a cycle.
+fn metadata_uses() -> BTreeMap<String, BTreeSet<String>> {
+    let mut sources = sources("machines");
+    sources.retain(|(file, _)| is_within(file, "metadata"));
+    let files: BTreeSet<&str> = sources.iter().map(|(file, _)| file.as_str()).collect();
+
+    let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for (file, text) in &sources {
+        let Some((parent, _)) = file.rsplit_once('/') else {
+            continue;
+        };
+        uses.entry(parent.to_owned())
+            .or_default()
+            .insert(file.clone());
+
+        let used_files = uses.entry(file.clone()).or_default();
+        for name in used(text, "super::") {
+            used_files.insert(file_behind(&files, parent, name));
+        }
+        for name in used(text, "crate::metadata::") {
+            used_files.insert(file_behind(&files, "metadata", name));
+        }
+    }
+    uses
+}
+
+#[test]
+fn files_of_the_metadata_do_not_use_each_other_in_cycles() {
+    let uses = metadata_uses();
+    assert!(
+        uses["metadata/apply"].contains("metadata/edit"),
+        "the imports are not recognized"
+    );
+
+    if let Some(found) = cycle(&uses, "metadata", &mut Vec::new(), &mut BTreeSet::new()) {
+        panic!("the metadata's files form a cycle: {found}. Keep to the layers in `metadata.rs`.");
+    }
+}
+
 #[test]
 fn cores_name_no_runtime_store_or_clock() {
     let mut cores = sources(CORES);

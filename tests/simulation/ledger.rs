@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use warren_cluster::GroupId;
 use warren_machines::base::Stats;
-use warren_machines::metadata::{Catalog, Destination, Lease, Queue};
+use warren_machines::metadata::{Catalog, Destination, Queue, ReadLease};
 use warren_proto::record::Exit as Counter;
 
 use super::checker::MessageId;
@@ -221,7 +221,9 @@ impl Ledger {
     /// the predecessor until its lease has ended.
     fn may_have_copies(&self, id: MessageId, stays: usize, at_ms: u64) -> bool {
         let message = &self.messages[&id];
-        let since_ms = message.published_ms.saturating_sub(Lease::LENGTH_MS_MAX);
+        let since_ms = message
+            .published_ms
+            .saturating_sub(ReadLease::LENGTH_MS_MAX);
         let is_new = |history: &History| {
             history
                 .declared_ms

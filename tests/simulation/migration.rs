@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use warren_bridge::migration::driver::{
     Copying, Driver, Holding, QueueSurvey, Step, Survey, Take, needs_shovel,
 };
-use warren_machines::metadata::migration::{Account, Copied, Migration, Stage, Switch, Way};
+use warren_machines::metadata::migration::{
+    Copied, Migration, QueueTransfer, Stage, Switch, TransferMode,
+};
 use warren_machines::metadata::{
     Change, Effect, MetadataMachine, Outcome, Request, SetPermissions,
 };
@@ -253,14 +255,17 @@ impl World {
     fn operate(&mut self, record: &Migration, gives_up: bool) {
         let next = match record.stage {
             Stage::Relaying if self.random.chance(1_000) => {
-                let ways = [(FOLLOWED, Way::Followed), (FED, Way::Collected)];
+                let ways = [
+                    (FOLLOWED, TransferMode::Followed),
+                    (FED, TransferMode::Collected),
+                ];
                 let queues = ways
                     .map(|(at, way)| {
                         (
                             at.to_string(),
-                            Account {
+                            QueueTransfer {
                                 way,
-                                ..Account::default()
+                                ..QueueTransfer::default()
                             },
                         )
                     })

@@ -101,7 +101,7 @@ impl World {
             return;
         };
         for queue in self.catalog_of(asked).all_queues() {
-            if queue.moves().is_some() && queue.wanted().contains(&gone) {
+            if queue.move_epoch().is_some() && queue.wanted().contains(&gone) {
                 let replicas =
                     Vec::from_iter(queue.wanted().iter().copied().filter(|node| *node != gone));
                 self.ask(
@@ -432,7 +432,7 @@ impl World {
         let queues: Vec<_> = catalog
             .all_queues()
             .filter(|queue| {
-                queue.replicas().len() == 3 && queue.moves().is_none() && is_plain(&queue.name)
+                queue.replicas().len() == 3 && queue.move_epoch().is_none() && is_plain(&queue.name)
             })
             .cloned()
             .collect();
@@ -568,7 +568,7 @@ impl World {
                         })
                 })
             };
-            let is_whole = queue.moves().is_none()
+            let is_whole = queue.move_epoch().is_none()
                 && queue.replicas().len() >= 3
                 && queue.recovery_epoch() > 0;
             let is_done = self
@@ -638,7 +638,7 @@ impl World {
             let mut leaders = replicas
                 .filter(|core| core.role() == Role::Leader)
                 .peekable();
-            let is_settled = queue.moves().is_none() && queue.replicas().len() >= least;
+            let is_settled = queue.move_epoch().is_none() && queue.replicas().len() >= least;
             // Abandoned replicas may not know of the forced recovery yet.
             leaders.peek().is_some()
                 && is_settled

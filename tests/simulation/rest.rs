@@ -285,7 +285,7 @@ impl World {
                     unrest +=
                         &format!("node {id} leads group {group}: {status:?}, peers {peers:?}; ");
                 }
-                let is_placeable = self.gone.is_none() || replica.queue().moves().is_some();
+                let is_placeable = self.gone.is_none() || replica.queue().move_epoch().is_some();
                 if leads == 1 && is_placeable && status.role == warren_cluster::group::Role::Leader
                 {
                     let mut wanted = replica.queue().wanted().to_vec();
@@ -294,7 +294,7 @@ impl World {
                     members.sort_unstable();
                     if members != wanted
                         || !core.learners().is_empty()
-                        || replica.queue().moves().is_some()
+                        || replica.queue().move_epoch().is_some()
                     {
                         unrest += &format!(
                             "group {group} is not where it should be: {:?} and {:?} of {:?}; ",

@@ -26,17 +26,22 @@ pub mod scopes;
 /// How a password is hashed. RabbitMQ has all of these algorithms except Argon2id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Algorithm {
+    /// Salted SHA-256, which is RabbitMQ's default.
     #[default]
     Sha256,
+    /// Salted SHA-512.
     Sha512,
+    /// Salted MD5, which is weak. It is for hashes from old definition files.
     Md5,
-    /// Memory-hard and slow, so that a stolen hash is expensive to crack. See [`ARGON2ID`].
+    /// Memory-hard and slow, so that a stolen hash is expensive to crack.
     Argon2id,
 }
 
-/// The Argon2id parameters that OWASP recommends: 7 MiB of memory, 5 passes, one thread. Different
-/// parameters would need a new [`Algorithm`] variant.
-const ARGON2ID: (u32, u32, u32) = (7 << 10, 5, 1);
+// The Argon2id parameters that OWASP recommends. Different parameters would need a new `Algorithm`
+// variant.
+const ARGON2ID_MEMORY_KIB: u32 = 7 << 10;
+const ARGON2ID_PASSES: u32 = 5;
+const ARGON2ID_THREADS: u32 = 1;
 
 impl Algorithm {
     const ALL: [Self; 4] = [Self::Sha256, Self::Sha512, Self::Md5, Self::Argon2id];
@@ -84,25 +89,28 @@ impl Algorithm {
     }
 }
 
+/// The digest of the salt followed by the password, as RabbitMQ computes it.
 fn digest<D: Digest>(salt: &[u8], password: &[u8]) -> Vec<u8> {
     let digest = D::new().chain_update(salt).chain_update(password);
     digest.finalize().to_vec()
 }
 
 fn argon2id(salt: &[u8], password: &[u8]) -> Vec<u8> {
-    let (memory_kib, passes, threads) = ARGON2ID;
-    let params =
-        argon2::Params::new(memory_kib, passes, threads, None).expect("the parameters are valid");
+    let params = argon2::Params::new(ARGON2ID_MEMORY_KIB, ARGON2ID_PASSES, ARGON2ID_THREADS, None)
+        .expect("the parameters are valid");
     let argon2 = Argon2::new(argon2::Algorithm::Argon2id, argon2::Version::V0x13, params);
     let mut digest = vec![0; Algorithm::Argon2id.digest_len()];
-    let hashed = argon2.hash_password_into(password, salt, &mut digest);
-    hashed.expect("lengths of salt and digest are valid, and no password has 4 GiB");
+    argon2
+        .hash_password_into(password, salt, &mut digest)
+        .expect("lengths of salt and digest are valid, and no password has 4 GiB");
     digest
 }
 
+/// The longest salt of any algorithm, in bytes.
 const SALT_LEN_MAX: usize = 16;
 
-/// Like RabbitMQ, allows trailing bits in the last character. The caller strips white space first.
+/// A base64 decoder that allows trailing bits in the last character, as RabbitMQ's does. The caller
+/// strips white space first.
 const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     PAD.with_decode_allow_trailing_bits(true),
@@ -113,12 +121,12 @@ const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
 #[error("no base64")]
 pub struct NotBase64;
 
-/// A salted password: four octets of salt, or 16 with Argon2id, then the digest of salt and
-/// password.
+/// A salted password hash. Its bytes are the salt (4 bytes, or 16 with Argon2id), and then the
+/// digest of salt and password.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PasswordHash {
     algorithm: Algorithm,
-    salted: Bytes,
+    salt_and_digest: Bytes,
 }
 
 impl PasswordHash {
@@ -126,19 +134,21 @@ impl PasswordHash {
     /// octets.
     pub fn new(algorithm: Algorithm, salt: [u8; SALT_LEN_MAX], password: &[u8]) -> Self {
         let salt = &salt[..algorithm.salt_len()];
-        let mut salted = salt.to_vec();
-        salted.extend_from_slice(&algorithm.digest(salt, password));
+        let mut salt_and_digest = salt.to_vec();
+        salt_and_digest.extend_from_slice(&algorithm.digest(salt, password));
         Self {
             algorithm,
-            salted: salted.into(),
+            salt_and_digest: salt_and_digest.into(),
         }
     }
 
     /// Builds a hash from its stored salt and digest; `None` if the length is wrong for the
     /// algorithm.
-    pub fn from_bytes(algorithm: Algorithm, salted: Bytes) -> Option<Self> {
-        (salted.len() == algorithm.salt_len() + algorithm.digest_len())
-            .then_some(Self { algorithm, salted })
+    pub fn from_bytes(algorithm: Algorithm, salt_and_digest: Bytes) -> Option<Self> {
+        (salt_and_digest.len() == algorithm.salt_len() + algorithm.digest_len()).then_some(Self {
+            algorithm,
+            salt_and_digest,
+        })
     }
 
     /// Builds a hash from its salt and digest in base64, the form used in definition files.
@@ -149,16 +159,20 @@ impl PasswordHash {
     /// Parses a hash from a definitions file. Without `algorithm`, it is inferred from the length.
     /// Returns `None` if the length does not fit. RabbitMQ imports such users too, but no password
     /// works for them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the text is not base64.
     pub fn imported(algorithm: Option<Algorithm>, text: &str) -> Result<Option<Self>, NotBase64> {
         let text: String = text.split_ascii_whitespace().collect();
-        let salted: Bytes = LENIENT_BASE64.decode(text).map_err(|_| NotBase64)?.into();
+        let salt_and_digest: Bytes = LENIENT_BASE64.decode(text).map_err(|_| NotBase64)?.into();
         let candidates = match &algorithm {
             Some(algorithm) => std::slice::from_ref(algorithm),
             None => &Algorithm::ALL,
         };
         Ok(candidates
             .iter()
-            .find_map(|algorithm| Self::from_bytes(*algorithm, salted.clone())))
+            .find_map(|algorithm| Self::from_bytes(*algorithm, salt_and_digest.clone())))
     }
 
     /// Parses a base64 hash, inferring the algorithm from its length.
@@ -168,22 +182,24 @@ impl PasswordHash {
             .find_map(|algorithm| Self::from_base64(algorithm, text))
     }
 
+    /// The algorithm with which the password was hashed.
     pub fn algorithm(&self) -> Algorithm {
         self.algorithm
     }
 
     /// The stored form of the hash: the salt followed by the digest.
     pub fn as_bytes(&self) -> &Bytes {
-        &self.salted
+        &self.salt_and_digest
     }
 
+    /// The salt and the digest in base64, the form used in definition files.
     pub fn to_base64(&self) -> String {
-        BASE64.encode(&self.salted)
+        BASE64.encode(&self.salt_and_digest)
     }
 
     /// Whether `password` is the one that was hashed. The comparison takes constant time.
     pub fn verify(&self, password: &[u8]) -> bool {
-        let (salt, digest) = self.salted.split_at(self.algorithm.salt_len());
+        let (salt, digest) = self.salt_and_digest.split_at(self.algorithm.salt_len());
         self.algorithm.digest(salt, password).ct_eq(digest).into()
     }
 }
@@ -214,7 +230,9 @@ impl std::fmt::Debug for LoginAttempt {
 /// The SASL mechanisms on offer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mechanism {
+    /// A user name and a password, separated by NUL bytes (RFC 4616).
     Plain,
+    /// A user name and a password in an AMQP field table.
     Amqplain,
     /// The user name comes from the client's certificate.
     External,
@@ -228,16 +246,17 @@ impl Mechanism {
 
     /// The mechanisms that connection.start offers. EXTERNAL requires a client certificate, and
     /// ANONYMOUS a configured anonymous user.
-    pub fn offer(is_certified: bool, has_anonymous: bool) -> impl Iterator<Item = Self> {
+    pub fn offer(has_certificate: bool, has_anonymous_user: bool) -> impl Iterator<Item = Self> {
         Self::ALL
             .into_iter()
             .filter(move |mechanism| match mechanism {
                 Self::Plain | Self::Amqplain => true,
-                Self::External => is_certified,
-                Self::Anonymous => has_anonymous,
+                Self::External => has_certificate,
+                Self::Anonymous => has_anonymous_user,
             })
     }
 
+    /// The mechanism's name on the wire.
     pub fn name(self) -> &'static str {
         match self {
             Self::Plain => "PLAIN",
@@ -245,6 +264,12 @@ impl Mechanism {
             Self::External => "EXTERNAL",
             Self::Anonymous => "ANONYMOUS",
         }
+    }
+
+    fn from_name(name: &str) -> Option<Self> {
+        Self::ALL
+            .into_iter()
+            .find(|mechanism| mechanism.name() == name)
     }
 }
 
@@ -264,17 +289,23 @@ pub enum CertLogin {
 /// `ssl_cert_login_san_type`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SanType {
+    /// A DNS name.
     #[default]
     Dns,
+    /// An e-mail address.
     Email,
+    /// An IP address.
     Ip,
+    /// A URI.
     Uri,
 }
 
 /// The settings for extracting the user name from a client's certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CertName {
+    /// The part of the certificate that gives the name.
     pub from: CertLogin,
+    /// The type of alternative name to use, if `from` selects such a name.
     pub san_type: SanType,
     /// Which of the certificate's alternative names of type `san_type` to use, counted from 0.
     pub san_index: usize,
@@ -283,7 +314,9 @@ pub struct CertName {
 /// A user name and a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PlainCredentials {
+    /// The name as which the client wants to log in.
     pub user: String,
+    /// The password or token, in clear text.
     pub password: Bytes,
 }
 
@@ -295,52 +328,72 @@ impl std::fmt::Debug for PlainCredentials {
     }
 }
 
-/// Whether this has the form of a signed JSON Web Token: three parts, of which the first is a JSON
-/// object in base64.
+/// Whether `text` has the form of a signed JSON Web Token: three parts separated by dots, of which
+/// the first is a JSON object in base64.
 pub fn is_token(text: &[u8]) -> bool {
     let mut parts = text.split(|byte| *byte == b'.');
-    let header = parts
-        .next()
-        .and_then(|header| base64::prelude::BASE64_URL_SAFE_NO_PAD.decode(header).ok());
-    parts.count() == 2
-        && header
-            .is_some_and(|json| json.starts_with(b"{") && json.trim_ascii_end().ends_with(b"}"))
+    let encoded_header = parts.next().unwrap_or_default();
+    if parts.count() != 2 {
+        return false;
+    }
+
+    let Ok(header) = base64::prelude::BASE64_URL_SAFE_NO_PAD.decode(encoded_header) else {
+        return false;
+    };
+    header.starts_with(b"{") && header.trim_ascii_end().ends_with(b"}")
 }
 
 /// How a client says who it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Identity {
-    /// A protocol without SASL passes [`Mechanism::Plain`].
+    /// The client has sent a name and a password. A protocol without SASL passes
+    /// [`Mechanism::Plain`].
     Password(Mechanism, PlainCredentials),
+    /// The client is the one that its TLS certificate names.
     Certificate,
+    /// The client gives no name, and acts as the configured anonymous user.
     Anonymous,
 }
 
+/// Why a SASL response cannot be read. Each variant has the name of the mechanism.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SaslError {
+    /// The broker does not know the mechanism.
+    #[error("unsupported authentication mechanism '{0}'")]
+    UnsupportedMechanism(String),
+    /// The response does not have the form that its mechanism prescribes.
+    #[error("malformed response for mechanism {0}")]
+    MalformedResponse(&'static str),
+}
+
 impl Identity {
-    /// Reads a SASL response. Those of EXTERNAL and ANONYMOUS carry no credentials.
-    pub fn from_sasl(name: &str, response: &Bytes) -> Result<Self, String> {
-        let mechanism = Mechanism::ALL
-            .into_iter()
-            .find(|mechanism| mechanism.name() == name);
-        let mechanism =
-            mechanism.ok_or_else(|| format!("unsupported authentication mechanism '{name}'"))?;
+    /// Reads a client's response for the SASL mechanism `name`. The responses for EXTERNAL and
+    /// ANONYMOUS carry no credentials, and are ignored.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the mechanism is unknown or the response is malformed.
+    pub fn from_sasl(name: &str, response: &Bytes) -> Result<Self, SaslError> {
+        let Some(mechanism) = Mechanism::from_name(name) else {
+            return Err(SaslError::UnsupportedMechanism(name.to_owned()));
+        };
         let credentials = match mechanism {
-            Mechanism::Plain => PlainCredentials::plain(response),
-            Mechanism::Amqplain => PlainCredentials::amqplain(response),
+            Mechanism::Plain => PlainCredentials::parse_plain(response),
+            Mechanism::Amqplain => PlainCredentials::parse_amqplain(response),
             Mechanism::External => return Ok(Self::Certificate),
             Mechanism::Anonymous => return Ok(Self::Anonymous),
         };
-        Ok(Self::Password(
-            mechanism,
-            credentials.ok_or_else(|| format!("malformed response for mechanism {name}"))?,
-        ))
+        match credentials {
+            Some(credentials) => Ok(Self::Password(mechanism, credentials)),
+            None => Err(SaslError::MalformedResponse(mechanism.name())),
+        }
     }
 }
 
 impl PlainCredentials {
     /// Parses a PLAIN response: NUL, user, NUL, password. The leading authorization identity must
     /// be empty.
-    fn plain(response: &Bytes) -> Option<Self> {
+    fn parse_plain(response: &Bytes) -> Option<Self> {
         let mut parts = response.splitn(3, |byte| *byte == 0);
         let authzid = parts.next()?;
         let user = parts.next()?;
@@ -356,7 +409,7 @@ impl PlainCredentials {
 
     /// Parses an AMQPLAIN response: a field table without its length prefix, with the fields LOGIN
     /// and PASSWORD.
-    fn amqplain(response: &Bytes) -> Option<Self> {
+    fn parse_amqplain(response: &Bytes) -> Option<Self> {
         let table = Table::decode_fields(response).ok()?;
         let text = |name| match table.get(name) {
             Some(Value::LongStr(text)) => Some(text),
@@ -373,7 +426,8 @@ impl PlainCredentials {
 /// Whether `user` may connect from `peer`. The `loopback_users` may only connect from a loopback
 /// address.
 pub fn may_connect_from<N: AsRef<str>>(user: &str, peer: IpAddr, loopback_users: &[N]) -> bool {
-    peer.to_canonical().is_loopback() || !loopback_users.iter().any(|name| name.as_ref() == user)
+    let is_loopback_user = loopback_users.iter().any(|name| name.as_ref() == user);
+    !is_loopback_user || peer.to_canonical().is_loopback()
 }
 
 #[cfg(test)]

@@ -20,57 +20,81 @@
 //!   addressed to a single incarnation of a node.
 //! - A retried request is not performed again, and is answered with success only if it was
 //!   performed.
-
-use std::sync::Arc;
+//!
+//! The modules form layers. Each uses only its own layer and earlier ones, and never in a cycle,
+//! which a test in `broker/src/tidy.rs` checks. They name each other directly: the re-exports here
+//! are for code outside the metadata.
+//!
+//! 1. Values: `resource`, `refusal`, `codec`, `cluster_id`, `requests`, `limits`, `permission`,
+//!    `arguments`, `policy`, `filters`, `parameter`, `migration`, `lease`.
+//! 2. Objects: `objects`, `layouts`, `bridge_leases`.
+//! 3. The state and its queries: `catalog`, `routing`, `connections`, `principals`, `memory`,
+//!    `view`.
+//! 4. Commands and their results: `change`, `effect`.
+//! 5. Rules and checks, which proposers use too: `bounds`, `checks`, `queue_rules`, `placement`,
+//!    `super_streams`.
+//! 6. Applying commands: `edit`, `accounts`, `vhosts`, `moves`, `incarnations`, `nodes`, `apply`.
+//! 7. What works on whole catalogs: `snapshot`, `catch_up`, `reconciler`.
 
 use bytes::Bytes;
-use warren_model::name::{UserName, VhostName};
+use warren_proto::GroupId;
 use warren_proto::machine::{Machine, Meta, RestoreError};
-use warren_proto::{GroupId, NodeId};
 
-pub use self::apply::IDS_MAX;
+pub use self::apply::{DryRunRefusal, IDS_MAX};
 pub use self::arguments::{Arguments, Kind, validate, validate_exchange};
-pub use self::bridge_leases::{
-    BridgeLease, Checkpoint, Landmark, Landmarks, LeaseStep, StreamStart,
-};
+pub use self::bridge_leases::{BridgeLease, LeaseStep};
+pub use self::catalog::Catalog;
 pub use self::change::{
     AddUser, Bind, Bootstrap, Change, DeclareExchange, DeclareQueue, DeleteExchange, DescribeVhost,
-    Parameter, Request, SetPermissions, SetTopicPermission, VhostDefaults,
+    VhostDefaults,
 };
 pub use self::checks::{
     check_exchange_declare, check_exchange_name, check_new_queue, check_queue_name,
     check_server_named, fill_in_type,
 };
+pub use self::cluster_id::{nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};
 pub use self::codec::table as serde_table;
-pub use self::connections::{EVENT_EXCHANGE, TrackedConnection};
-pub use self::edit::predeclared;
+pub use self::connections::EVENT_EXCHANGE;
+pub use self::effect::{Effect, Outcome};
 pub use self::filters::{ChangeFilters, Filters};
 pub use self::layouts::Load;
-pub use self::lease::Lease;
+pub use self::lease::ReadLease;
 pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
-pub use self::nodes::{SURVIVORS_MAX, nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};
+pub use self::nodes::SURVIVORS_MAX;
 pub use self::objects::{
     Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Placement, Purpose, Queue,
-    Resource, RevokedTokens, User, Vhost, Wish,
+    RevokedTokens, TrackedConnection, User, Vhost, Wish, predeclared,
 };
-pub use self::permission::{Access, Permission, TopicPermission, TopicPermissions};
+pub use self::parameter::{Checkpoint, Landmark, Landmarks, Parameter, StreamStart};
+pub use self::permission::{
+    Access, Permission, SetPermissions, SetTopicPermission, TopicPermission, TopicPermissions,
+};
 pub use self::placement::{BulkPlacer, place, place_hidden_queue, place_replicas};
 pub use self::policy::{ApplyTo, Definition, EffectivePolicies, Policies, Policy, SetPolicy};
-pub use self::queue_rules::QueueRules;
+pub use self::queue_rules::{QueueNotAllowed, QueueRules};
 pub use self::refusal::{Reason, Refusal};
-pub use self::super_streams::SuperStream;
-pub use self::view::{Catalog, Unroutable, View};
+pub use self::requests::Request;
+pub use self::resource::Resource;
+pub use self::routing::Unroutable;
+pub use self::super_streams::{PartitionPlacing, SuperStream};
+pub use self::view::View;
 
+mod accounts;
 mod apply;
 pub mod arguments;
 mod bounds;
 mod bridge_leases;
+mod catalog;
+mod catch_up;
 mod change;
 mod checks;
+mod cluster_id;
 mod codec;
 mod connections;
 mod edit;
+mod effect;
 mod filters;
+mod incarnations;
 mod layouts;
 mod lease;
 mod limits;
@@ -79,6 +103,7 @@ pub mod migration;
 mod moves;
 mod nodes;
 mod objects;
+mod parameter;
 mod permission;
 mod placement;
 pub mod policy;
@@ -87,63 +112,15 @@ mod queue_rules;
 pub mod reconciler;
 mod refusal;
 mod requests;
+mod resource;
+mod routing;
 mod snapshot;
 mod super_streams;
+mod vhosts;
 mod view;
 
 /// The id of the Raft group that replicates the metadata.
 pub const GROUP: GroupId = warren_proto::METADATA_GROUP;
-
-/// The result of a change.
-#[derive(Clone, Debug)]
-pub enum Outcome {
-    Done,
-    /// The declared queue, new or existing.
-    Queue(Arc<Queue>),
-    Refused(Refusal),
-}
-
-/// A consequence of an applied entry. Every node gets all effects, in the same order.
-#[derive(Clone, Debug)]
-pub enum Effect {
-    /// The reply to `request`. Only the node and incarnation that made the request act on it.
-    Answer {
-        request: Request,
-        outcome: Outcome,
-    },
-    /// The request is a duplicate whose outcome is no longer known. The requester must stop
-    /// retrying it.
-    OutcomeUnknown(Request),
-    /// A change of [settings](Change::is_setting) was made, by its own request or as a part of
-    /// another change.
-    SettingChanged(Box<Change>),
-    VhostDeleted(VhostName),
-    UserDeleted(UserName),
-    ExchangeDeclared(Arc<Exchange>),
-    ExchangeDeleted(Arc<Exchange>),
-    Bound {
-        exchange: Arc<Exchange>,
-        binding: Arc<Binding>,
-    },
-    Unbound {
-        exchange: Arc<Exchange>,
-        binding: Arc<Binding>,
-    },
-    /// These bindings have gone with their source.
-    BindingsDropped(Vec<Arc<Binding>>),
-    QueueDeclared(Arc<Queue>),
-    QueueDeleted(Arc<Queue>),
-    /// The queue's replicas or its preferred leader changed.
-    QueuePlaced(Arc<Queue>),
-    /// The queue's settings changed.
-    QueueConfigured(Arc<Queue>),
-    NodeUp(NodeIncarnation),
-    NodeDown(NodeIncarnation),
-    /// The node started or stopped draining.
-    NodeDrains(NodeId),
-    /// A node was added or removed, or its name or address changed.
-    NodesChanged,
-}
 
 /// The metadata's state machine. Its whole state is a [`Catalog`].
 #[derive(Clone, Default)]
@@ -167,7 +144,7 @@ impl Machine for MetadataMachine {
     type Effect = Effect;
 
     fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>) {
-        apply::apply(&mut self.catalog, meta, payload, out);
+        apply::apply_entry(&mut self.catalog, meta, payload, out);
     }
 
     fn snapshot(&self) -> Vec<Bytes> {

@@ -19,8 +19,12 @@ pub struct Arguments {
     pub message_ttl_ms: Option<u64>,
     /// How long the queue outlives its last use.
     pub expires_ms: Option<u64>,
+    /// The exchange to which expired, rejected and dropped messages are republished; `None`: they
+    /// are discarded.
     pub dead_letter_exchange: Option<ExchangeName>,
+    /// The routing key for dead letters; `None`: each keeps its own.
     pub dead_letter_routing_key: Option<RoutingKey>,
+    /// The delivery guarantee for dead letters.
     pub dead_letter_strategy: DeadLetterStrategy,
     /// The limit for the number of ready messages.
     pub len_max: Option<u64>,
@@ -31,9 +35,10 @@ pub struct Arguments {
     pub overflow: Overflow,
     /// The highest priority of a classic queue; `None`: the queue ignores priorities.
     pub priority_max: Option<u8>,
-    /// Only one consumer receives messages at a time.
+    /// Whether only one consumer receives messages at a time.
     pub single_active_consumer: bool,
-    /// Failed deliveries after which a message is dropped or dead-lettered; `None`: never.
+    /// The number of failed deliveries after which a message is dropped or dead-lettered; `None`:
+    /// never.
     pub delivery_limit: Option<u32>,
     /// The number of replicas that the declaration asks for.
     pub group_size: Option<u32>,
@@ -41,6 +46,8 @@ pub struct Arguments {
     pub target_group_size: Option<u32>,
     /// How a new queue's leader is chosen; `None`: the node's configuration decides.
     pub leader_locator: Option<LeaderLocator>,
+    /// How long a consumer may leave a delivery unacknowledged; `None`: the node's configuration
+    /// decides.
     pub consumer_timeout_ms: Option<u64>,
     /// How long the sessions of an unreachable node keep their unacked messages.
     pub disconnected_timeout_ms: Option<u64>,
@@ -49,23 +56,25 @@ pub struct Arguments {
     /// Whether repeated messages are dropped. Without `key_cache`, a message is a repeat while one
     /// with the same `x-deduplication-header` is in the queue.
     pub deduplicates: bool,
-    /// With it, a message is a repeat for a time after the first, even if that has left the queue.
+    /// If this is set, a message counts as a repeat for some time after the first one with its key,
+    /// even if that has left the queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_cache: Option<Box<KeyCache>>,
+    /// How the queue forms message groups; `None`: it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grouping: Option<Box<Grouping>>,
     /// How long a stream keeps a message at least.
     pub age_max_ms: Option<u64>,
     /// The size at which a stream starts a new segment; `None`: the default.
     pub segment_bytes: Option<u64>,
-    /// For a protocol's store, whose parts stand for queues: the encoded `Policies` of its virtual
-    /// host.
+    /// For a protocol's store: the encoded `Policies` of its virtual host, which the store applies
+    /// to its parts as if they were queues. Empty for other queues.
     pub policies: Box<str>,
 }
 
 impl Arguments {
-    /// Whether a dead letter that finds no taker is kept. As in RabbitMQ, that also needs the
-    /// overflow mode reject-publish.
+    /// Whether a dead letter is kept until a target queue has accepted it. As in RabbitMQ, that
+    /// also needs the overflow mode reject-publish.
     #[inline]
     pub fn is_at_least_once(&self) -> bool {
         self.dead_letter_strategy == DeadLetterStrategy::AtLeastOnce
@@ -82,6 +91,7 @@ impl Arguments {
 /// How a queue forms message groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grouping {
+    /// The part of a message that gives the key of its message group.
     pub by: GroupBy,
     /// How many messages of one message group may be unsettled at once; 0: any number.
     pub concurrency: u32,
@@ -117,8 +127,10 @@ pub struct DelayedRetry {
 /// The delivery guarantee for dead letters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeadLetterStrategy {
+    /// A dead letter is sent once, and is lost if no queue accepts it.
     #[default]
     AtMostOnce,
+    /// A dead letter is kept, and sent again, until its target queues have accepted it.
     AtLeastOnce,
 }
 

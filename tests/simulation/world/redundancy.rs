@@ -114,7 +114,7 @@ impl World {
             let is_crowded = replicas.len() == 3 && zones(replicas) < zones(&self.members);
             if replicas.len() < size.min(self.members.len())
                 || is_crowded
-                || queue.moves().is_some()
+                || queue.move_epoch().is_some()
             {
                 missing += &format!("group {} is left at {:?}; ", queue.group, queue.placement);
             }
@@ -192,7 +192,7 @@ impl World {
         let moving = self
             .latest_catalog()
             .all_queues()
-            .filter(|queue| queue.moves().is_some())
+            .filter(|queue| queue.move_epoch().is_some())
             .count();
         if moving > self.options.reconciler.moves_max {
             return Err(Violation(format!("{moving} queues move at a time")));

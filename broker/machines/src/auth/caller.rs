@@ -8,18 +8,19 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use warren_model::name::UserName;
 
-use super::{BackendKind, Principal, Rights};
+use super::principal::{BackendKind, Principal, Rights};
 
-/// A realm and a name. It tells a user from a namesake in another backend.
+/// A user's realm and name. It tells the user from one with the same name in another backend.
 pub type UserKey = (BackendKind, UserName);
 
 impl Principal {
+    /// The key that identifies the principal's user across all backends.
     pub fn user_key(&self) -> UserKey {
         (self.realm(), self.name.clone())
     }
 
-    /// Whether the user table alone has decided about this principal, so that its name says
-    /// everything.
+    /// Whether the user table has both checked the login and gives the permissions, so that the
+    /// name alone describes the principal.
     pub fn is_only_local(&self) -> bool {
         self.authn == BackendKind::Internal && self.rights == Rights::Local
     }
@@ -28,20 +29,24 @@ impl Principal {
 /// Who makes a request to the HTTP API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
+    /// Who has logged in.
     pub principal: Arc<Principal>,
+    /// The address from which the request comes.
     pub peer: IpAddr,
-    /// From all backends, as they were when the request began.
+    /// The principal's tags from all backends, as they were when the request began.
     pub tags: Vec<String>,
     /// For [`Rights::Remote`]: the virtual hosts that the backend has allowed for this request.
     pub allowed_vhosts: BTreeSet<String>,
 }
 
 impl Caller {
+    /// Whether the caller had this tag when the request began.
     pub fn has_tag(&self, tag: &str) -> bool {
-        self.tags.iter().any(|own| own == tag)
+        self.tags.iter().any(|candidate| candidate == tag)
     }
 
-    /// Whether the caller is this user, and not only a namesake.
+    /// Whether the caller is the user `name` of `realm`, and not one of that name from another
+    /// backend.
     pub fn is(&self, realm: BackendKind, name: &str) -> bool {
         self.principal.realm() == realm && self.principal.name.as_str() == name
     }
@@ -51,21 +56,24 @@ impl Caller {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Owner {
+    /// A user who is known only through the user table.
     Local(UserName),
-    /// It has no password. A bridge ends with the token with which it was set.
+    /// A principal for which another backend is involved, without its password. A bridge that was
+    /// set with a token ends when that token expires.
     External(Box<Principal>),
 }
 
 impl Owner {
+    /// The form in which `principal` is stored as an owner. It never contains a password.
     pub fn of(principal: &Principal) -> Self {
         if principal.is_only_local() {
             return Self::Local(principal.name.clone());
         }
-        let mut kept = principal.clone();
-        if let Rights::Remote(remote) = &mut kept.rights {
+        let mut without_password = principal.clone();
+        if let Rights::Remote(remote) = &mut without_password.rights {
             remote.password = None;
         }
-        Self::External(Box::new(kept))
+        Self::External(Box::new(without_password))
     }
 
     /// The principal as which the bridge acts.

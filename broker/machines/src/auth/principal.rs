@@ -11,17 +11,21 @@ use warren_model::name::{ClientId, UserName};
 
 use super::scopes::Scopes;
 
-/// What checks logins or permissions.
+/// A kind of backend that checks logins or permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum BackendKind {
     /// The user table in the metadata.
     Internal,
+    /// OAuth 2 access tokens, which the client sends as its password.
     OAuth2,
+    /// An external HTTP service.
     Http,
+    /// An LDAP directory.
     Ldap,
 }
 
 impl BackendKind {
+    /// All kinds of backends.
     pub const ALL: [Self; 4] = [Self::Internal, Self::OAuth2, Self::Http, Self::Ldap];
 
     /// The name in `auth_backends`, in metrics and in the log.
@@ -45,15 +49,15 @@ pub struct BackendPair {
 }
 
 impl From<BackendKind> for BackendPair {
-    fn from(both: BackendKind) -> Self {
+    fn from(backend: BackendKind) -> Self {
         Self {
-            authn: both,
-            authz: both,
+            authn: backend,
+            authz: backend,
         }
     }
 }
 
-/// As in the option `auth.backends`.
+/// Prints the pair as the option `auth.backends` spells it, such as `ldap+internal`.
 impl fmt::Display for BackendPair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.authn.name())?;
@@ -78,6 +82,7 @@ impl fmt::Debug for Password {
 /// Somebody who has logged in. The serialized form may contain a password.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Principal {
+    /// The user's name, which is unique only within its [realm](Principal::realm).
     pub name: UserName,
     /// The backend that has accepted the login.
     pub authn: BackendKind,
@@ -85,34 +90,38 @@ pub struct Principal {
     pub external_tags: Vec<String>,
     /// From this time on the login is no longer valid, in milliseconds since 1970.
     pub expires_ms: Option<u64>,
+    /// Where the principal's permissions come from.
     pub rights: Rights,
 }
 
 /// Where a principal's permissions come from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rights {
-    /// The broker itself acts.
+    /// Everything is allowed, because the broker itself acts.
     All,
-    /// The user table, under the principal's name.
+    /// The permissions are those of the principal's name in the user table.
     Local,
-    /// A token.
+    /// The permissions are the scopes of the principal's token.
     Scopes(Scopes),
-    /// A server that has to be asked.
+    /// An external server has to be asked for each permission.
     Remote(Remote),
 }
 
 /// What a backend needs to answer questions about a principal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Remote {
+    /// The backend that answers.
     pub backend: BackendKind,
     /// The server's own name for the user, such as a distinguished name. For the HTTP service, the
     /// client id.
     pub subject: String,
-    /// Only kept if questions are asked in the user's name.
+    /// The user's password. It is only kept if the backend is asked with the user's own
+    /// credentials.
     pub password: Option<Password>,
-    /// The backend allows every queue and exchange, so it need not be asked.
+    /// Whether the backend allows every queue and exchange, so that it need not be asked about
+    /// them.
     pub allows_resources: bool,
-    /// The same for routing keys.
+    /// Whether the backend allows every routing key, so that it need not be asked about them.
     pub allows_topics: bool,
 }
 
@@ -143,7 +152,9 @@ impl fmt::Display for Access {
 pub enum Question<S = String> {
     /// Entering the virtual host from this address.
     Vhost(IpAddr),
+    /// Using the queue with this name.
     Queue(Access, S),
+    /// Using the exchange with this name.
     Exchange(Access, S),
     /// Using this topic exchange with this routing key. It is not asked for other types of
     /// exchanges.
@@ -165,13 +176,14 @@ impl<S> Question<S> {
     }
 }
 
-/// Why a backend has not said yes. The text is for the log and has no secret.
+/// Why a backend has not granted a login or a permission. The text is for the log and contains no
+/// secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denial {
-    /// The backend says no.
+    /// The backend has refused, and the client is not told why.
     #[error("{0}")]
     Refused(String),
-    /// The backend says no, and the client may be told why.
+    /// The backend has refused, and the client may be told why.
     #[error("{0}")]
     Disclosed(String),
     /// The backend gave no usable answer.
@@ -180,7 +192,7 @@ pub enum Denial {
 }
 
 impl Principal {
-    /// A user of the user table.
+    /// The principal for the user `name` of the user table.
     pub fn local(name: UserName) -> Self {
         Self {
             name,
@@ -191,7 +203,7 @@ impl Principal {
         }
     }
 
-    /// The broker itself.
+    /// The principal as which the broker itself acts. It may do everything.
     pub fn broker() -> Self {
         Self {
             rights: Rights::All,
@@ -199,8 +211,8 @@ impl Principal {
         }
     }
 
-    /// Whether this is the user of the same name in the user table, because `authn` or `authz` is
-    /// `internal`.
+    /// Whether the principal is the user of the same name in the user table, because that table has
+    /// checked its login or gives its permissions.
     pub fn is_local(&self) -> bool {
         match self.rights {
             Rights::All => false,
@@ -209,7 +221,7 @@ impl Principal {
         }
     }
 
-    /// The backend within which the name is unique.
+    /// The backend within which the principal's name is unique.
     pub fn realm(&self) -> BackendKind {
         if self.is_local() {
             BackendKind::Internal
@@ -218,45 +230,54 @@ impl Principal {
         }
     }
 
+    /// Whether the login is no longer valid at `wall_ms`, in milliseconds since 1970.
     pub fn has_expired(&self, wall_ms: u64) -> bool {
         self.expires_ms
             .is_some_and(|expires_ms| wall_ms >= expires_ms)
     }
 }
 
-/// Who a client says that it is.
+/// What a client presents for its login, as the backends get it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credentials {
+    /// The client's address.
     pub peer: IpAddr,
-    /// A backend that takes tokens ignores it.
+    /// The user name that the client has given. A backend that takes tokens ignores it.
     pub user: String,
-    /// `None` only if a verified certificate has proved the name.
+    /// The password or token; `None` only if a verified certificate has proved the name.
     pub password: Option<Password>,
-    /// The client uses the HTTP API, which may have backends of its own.
+    /// Whether the client uses the HTTP API, which may have backends of its own.
     pub is_http: bool,
-    /// Only the clients of some protocols name these before their login.
+    /// The virtual host, if the client's protocol names it before the login.
     pub vhost: Option<String>,
+    /// The client's id, if its protocol names one before the login.
     pub client_id: Option<ClientId>,
 }
 
-/// What a client with an id has said of itself before its login.
+/// A client that has an id of its own, as MQTT clients do. Topic permissions can refer to that id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Device {
+    /// The id that the client gave before its login.
     pub client_id: ClientId,
+    /// The virtual host that the client connects to.
     pub vhost: String,
-    /// Whether its routing keys have escapes for the dots within a name: see [`key_word`].
+    /// Whether the client's routing keys escape the dots within a name, as [`key_word`] describes.
     pub escapes: bool,
 }
 
-/// What a name stands for where a permission has a variable for it in a routing key. `None` for a
-/// name with a wildcard, which would allow a binding key that covers all other names.
+/// The text that replaces a variable, such as `{username}`, in a permission for routing keys if the
+/// variable's value is `name`. With `escapes`, dots and percent signs are percent-encoded, so that
+/// the name is a single word of the key.
+///
+/// Returns `None` for a name with a wildcard, which would allow a binding key that covers all other
+/// names.
 pub fn key_word(name: &str, escapes: bool) -> Option<String> {
-    let word = || {
-        if escapes {
-            name.replace('%', "%25").replace('.', "%2E")
-        } else {
-            name.to_owned()
-        }
-    };
-    (!name.contains(['*', '#'])).then(word)
+    if name.contains(['*', '#']) {
+        return None;
+    }
+    if escapes {
+        Some(name.replace('%', "%25").replace('.', "%2E"))
+    } else {
+        Some(name.to_owned())
+    }
 }

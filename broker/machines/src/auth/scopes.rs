@@ -10,12 +10,12 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-
-use super::{Access, Question, key_word};
 use warren_model::name::{percent_decode, percent_encode};
 
-/// For a part, before and after its claims are filled in: the longest name with each byte
-/// percent-encoded.
+use super::principal::{Access, Question, key_word};
+
+/// The size limit for one part of a scope, before and after its claims are filled in. It is that of
+/// the longest name with each byte percent-encoded.
 const PATTERN_BYTES_MAX: usize = 3 * 255;
 
 /// The permission scopes of a token. Clones share them.
@@ -23,25 +23,57 @@ const PATTERN_BYTES_MAX: usize = 3 * 255;
 #[serde(from = "Vec<Scope>", into = "Vec<Scope>")]
 pub struct Scopes(Arc<[Scope]>);
 
-/// It is displayed as it is written, with the claims filled in.
+/// One permission of a token. It is displayed as it was written, but with its claims filled in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
     access: Access,
     vhost: Pattern,
     name: Pattern,
-    /// Without it, the scope allows no routing key of a topic exchange.
+    /// The pattern for routing keys. Without one, the scope allows no routing key of a topic
+    /// exchange.
     key: Option<Pattern>,
-    /// The same with [escapes](key_word) in its claims, if that is another pattern.
+    /// The pattern for routing keys with [escapes](key_word) in the values of its claims, if that
+    /// differs from `key`.
     escaped_key: Option<Pattern>,
 }
 
-/// The literals before, between and after the wildcards.
+/// A pattern with `*` wildcards, stored as the literals before, between and after them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Pattern(Vec<Literal>);
 
-/// The texts before, between and after the occurrences of `{vhost}`.
+/// A piece of a pattern without wildcards, stored as the texts before, between and after the
+/// occurrences of `{vhost}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Literal(Vec<String>);
+
+/// Why a scope allows nothing.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidScope {
+    /// The scope does not begin with a kind of access.
+    #[error("it is none of configure:, write:, read: and tag:")]
+    UnknownAccess,
+    /// The pattern for the virtual host is empty.
+    #[error("it names no virtual host; / is written %2F")]
+    NoVhost,
+    /// The scope has fewer than two parts or more than three.
+    #[error("it needs VHOST/NAME or VHOST/EXCHANGE/KEY; a / within a name is written %2F")]
+    PartCount,
+    /// A part has an invalid `%` escape.
+    #[error("its percent-encoding is invalid")]
+    PercentEncoding,
+    /// A part is too long as it is written.
+    #[error("it is too long")]
+    TooLong,
+    /// A part is too long once its claims are filled in.
+    #[error("it is too long with its claims")]
+    TooLongWithClaims,
+    /// A variable lacks its closing brace.
+    #[error("it has a {{ without a }}")]
+    UnclosedBrace,
+    /// The named claim is missing or empty, or would put a wildcard into a routing key.
+    #[error("the token has no text in the claim {0:?}, or a wildcard in a key")]
+    UnusableClaim(String),
+}
 
 impl From<Vec<Scope>> for Scopes {
     fn from(scopes: Vec<Scope>) -> Self {
@@ -56,7 +88,8 @@ impl From<Scopes> for Vec<Scope> {
 }
 
 impl Scopes {
-    /// Keeps the scopes that [`Scope::parse`] accepts.
+    /// Parses a token's scopes, and leaves out those that [`Scope::parse`] refuses. `claim` gives
+    /// the value for a `{CLAIM}`.
     pub fn parse<'a>(
         scopes: impl IntoIterator<Item = &'a str>,
         claim: impl Fn(&str) -> Option<&'a str>,
@@ -69,6 +102,7 @@ impl Scopes {
         )
     }
 
+    /// The scopes, in the token's order.
     pub fn iter(&self) -> impl Iterator<Item = &Scope> {
         self.0.iter()
     }
@@ -79,13 +113,15 @@ impl Scopes {
             .any(|scope| scope.access == access && scope.vhost.matches(vhost, vhost))
     }
 
-    /// Any scope for a virtual host allows entering it.
+    /// Whether any scope allows what `question` asks for in `vhost`. Any scope for a virtual host
+    /// allows entering it.
     pub fn allows(&self, vhost: &str, question: Question<&str>) -> bool {
         self.find(vhost, question, false, 0).is_some()
     }
 
-    /// The position of a scope that allows it. The one at `likely` is tried first. `escapes`: see
-    /// [`key_word`].
+    /// The position of a scope that allows what `question` asks for in `vhost`. The scope at the
+    /// position `likely` is tried first. `escapes` says whether the client's routing keys
+    /// [escape](key_word) the dots within names.
     pub fn find(
         &self,
         vhost: &str,
@@ -93,159 +129,222 @@ impl Scopes {
         escapes: bool,
         likely: usize,
     ) -> Option<usize> {
-        std::iter::once(likely).chain(0..self.0.len()).find(|at| {
-            let Some(scope) = self.0.get(*at) else {
-                return false;
-            };
-            let covers = |access, name| scope.access == access && scope.name.matches(name, vhost);
-            let is_covered = match question {
-                Question::Vhost(_) => true,
-                Question::Queue(access, name) | Question::Exchange(access, name) => {
-                    covers(access, name)
-                }
-                Question::Topic(access, exchange, key) => {
-                    let matches =
-                        |keys: &Pattern| match keys.0.iter().any(|literal| literal.0.len() > 1) {
-                            true => key_word(vhost, escapes)
-                                .is_some_and(|word| keys.matches(key, &word)),
-                            false => keys.matches(key, ""),
-                        };
-                    let escaped = scope.escaped_key.as_ref().filter(|_| escapes);
-                    covers(access, exchange) && escaped.or(scope.key.as_ref()).is_some_and(matches)
-                }
-            };
-            is_covered && scope.vhost.matches(vhost, vhost)
-        })
+        let allows = |position: &usize| {
+            self.0
+                .get(*position)
+                .is_some_and(|scope| scope.allows(vhost, question, escapes))
+        };
+        std::iter::once(likely).chain(0..self.0.len()).find(allows)
     }
 }
 
 impl Scope {
     /// Parses a scope without its prefix, such as `read:%2F/*`. `claim` gives the value for a
-    /// `{CLAIM}`. The error says why the scope allows nothing.
-    pub fn parse<'a>(text: &str, claim: &dyn Fn(&str) -> Option<&'a str>) -> Result<Self, String> {
-        let (access, parts) = match text.split_once(':') {
-            Some(("configure", parts)) => (Access::Configure, parts),
-            Some(("write", parts)) => (Access::Write, parts),
-            Some(("read", parts)) => (Access::Read, parts),
-            _ => return Err("it is none of configure:, write:, read: and tag:".into()),
+    /// `{CLAIM}`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the scope is malformed or too long, or uses a claim that has no usable value.
+    pub fn parse<'a>(
+        text: &str,
+        claim: &dyn Fn(&str) -> Option<&'a str>,
+    ) -> Result<Self, InvalidScope> {
+        let (access, path) = match text.split_once(':') {
+            Some(("configure", path)) => (Access::Configure, path),
+            Some(("write", path)) => (Access::Write, path),
+            Some(("read", path)) => (Access::Read, path),
+            _ => return Err(InvalidScope::UnknownAccess),
         };
-        let name = |text| Pattern::parse(text, &|name| claim(name).map(str::to_owned));
-        let keys = |text, escapes| Pattern::parse(text, &|name| key_word(claim(name)?, escapes));
-        let mut parts = parts.split('/');
-        match (
-            parts.next().map(name),
-            parts.next().map(name),
-            parts.next(),
-            parts.next(),
-        ) {
-            (Some(Ok(vhost)), ..) if vhost.to_string().is_empty() => {
-                Err("it names no virtual host; / is written %2F".into())
-            }
-            (Some(vhost), Some(name), text, None) => {
-                let key = text.map(|text| keys(text, false)).transpose()?;
-                let escaped_key = text
-                    .and_then(|text| keys(text, true).ok())
-                    .filter(|escaped| key.as_ref() != Some(escaped));
-                Ok(Self {
-                    access,
-                    vhost: vhost?,
-                    name: name?,
-                    key,
-                    escaped_key,
-                })
-            }
-            _ => Err(
-                "it needs VHOST/NAME or VHOST/EXCHANGE/KEY; a / within a name is written %2F"
-                    .into(),
-            ),
+        let parts: Vec<&str> = path.split('/').collect();
+        let (vhost, name, key_text) = match parts[..] {
+            ["", ..] => return Err(InvalidScope::NoVhost),
+            [vhost, name] => (vhost, name, None),
+            [vhost, name, key] => (vhost, name, Some(key)),
+            _ => return Err(InvalidScope::PartCount),
+        };
+
+        let mut key = None;
+        let mut escaped_key = None;
+        if let Some(key_text) = key_text {
+            let plain = Pattern::parse(key_text, &|name| key_word(claim(name)?, false))?;
+            let escaped = Pattern::parse(key_text, &|name| key_word(claim(name)?, true));
+            escaped_key = escaped.ok().filter(|escaped| *escaped != plain);
+            key = Some(plain);
         }
+
+        let claim_as_name = |name: &str| claim(name).map(str::to_owned);
+        Ok(Self {
+            access,
+            vhost: Pattern::parse(vhost, &claim_as_name)?,
+            name: Pattern::parse(name, &claim_as_name)?,
+            key,
+            escaped_key,
+        })
     }
 
-    /// Whether it is about messages, but lacks the routing keys that a topic exchange needs.
+    /// Whether this is a scope for writing or reading that has no pattern for routing keys, and so
+    /// is of no use with a topic exchange.
     pub fn lacks_key(&self) -> bool {
         self.access != Access::Configure && self.key.is_none()
+    }
+
+    /// Whether this scope allows what `question` asks for in `vhost`. `escapes` says whether the
+    /// client's routing keys escape the dots within names.
+    fn allows(&self, vhost: &str, question: Question<&str>, escapes: bool) -> bool {
+        let allows_name = |access, name| self.access == access && self.name.matches(name, vhost);
+        let is_covered = match question {
+            Question::Vhost(_) => true,
+            Question::Queue(access, name) | Question::Exchange(access, name) => {
+                allows_name(access, name)
+            }
+            Question::Topic(access, exchange, key) => {
+                allows_name(access, exchange) && self.allows_key(vhost, key, escapes)
+            }
+        };
+        is_covered && self.vhost.matches(vhost, vhost)
+    }
+
+    /// Whether the scope's pattern for routing keys matches `key` in `vhost`.
+    fn allows_key(&self, vhost: &str, key: &str, escapes: bool) -> bool {
+        let pattern = match (&self.escaped_key, &self.key) {
+            (Some(escaped), _) if escapes => escaped,
+            (_, Some(plain)) => plain,
+            (_, None) => return false,
+        };
+
+        if !pattern.has_vhost_variable() {
+            return pattern.matches(key, "");
+        }
+        key_word(vhost, escapes).is_some_and(|vhost_word| pattern.matches(key, &vhost_word))
     }
 }
 
 impl Pattern {
-    fn parse(text: &str, claim: &dyn Fn(&str) -> Option<String>) -> Result<Self, String> {
-        let decode = |text: &str| {
-            percent_decode(&text.replace('+', " ")).ok_or("its percent-encoding is invalid")
-        };
-        let mut room = PATTERN_BYTES_MAX
+    /// Parses one part of a scope, and fills in the values that `claim` gives for its claims.
+    fn parse(text: &str, claim: &dyn Fn(&str) -> Option<String>) -> Result<Self, InvalidScope> {
+        let mut bytes_left = PATTERN_BYTES_MAX
             .checked_sub(text.len())
-            .ok_or("it is too long")?;
+            .ok_or(InvalidScope::TooLong)?;
         let mut literals = Vec::new();
-        for mut rest in text.split('*') {
-            let mut texts = Vec::new();
-            let mut current = String::new();
-            while let Some((before, after)) = rest.split_once('{') {
-                let name;
-                (name, rest) = after.split_once('}').ok_or("it has a { without a }")?;
-                current += &decode(before)?;
-                if name == "vhost" {
-                    texts.push(std::mem::take(&mut current));
-                    continue;
-                }
-                // With an empty claim, `{team}*` would match everything.
-                let value = claim(name).filter(|value| !value.is_empty());
-                let value = value.ok_or_else(|| {
-                    format!("the token has no text in the claim {name:?}, or a wildcard in a key")
-                })?;
-                room = room
-                    .checked_sub(value.len())
-                    .ok_or("it is too long with its claims")?;
-                current += &value;
-            }
-            texts.push(current + &decode(rest)?);
-            literals.push(Literal(texts));
+        for literal in text.split('*') {
+            literals.push(Literal::parse(literal, claim, &mut bytes_left)?);
         }
         Ok(Self(literals))
     }
 
+    fn has_vhost_variable(&self) -> bool {
+        self.0.iter().any(|Literal(texts)| texts.len() > 1)
+    }
+
+    /// Whether the pattern matches all of `text`, with `vhost` in place of each `{vhost}`.
     fn matches(&self, text: &str, vhost: &str) -> bool {
-        let mut literals = self.0.iter().map(|literal| literal.text(vhost, text.len()));
-        let mut fit = || {
-            let rest = text.strip_prefix(&*literals.next()??)?;
-            let Some(last) = literals.next_back() else {
-                return rest.is_empty().then_some(rest);
-            };
-            // The first occurrence of a literal leaves the most room for those after it.
-            literals.try_fold(rest.strip_suffix(&*last?)?, |rest, literal| {
-                Some(rest.split_once(&*literal?)?.1)
-            })
+        self.try_match(text, vhost).is_some()
+    }
+
+    /// Does the work of [`Pattern::matches`]. Returns `None` at the first literal that does not
+    /// fit.
+    fn try_match(&self, text: &str, vhost: &str) -> Option<()> {
+        let (first, later) = self.0.split_first()?;
+        let mut unmatched = text.strip_prefix(&*first.expand(vhost, text.len())?)?;
+
+        let Some((last, middle)) = later.split_last() else {
+            // The pattern has no wildcard.
+            return unmatched.is_empty().then_some(());
         };
-        fit().is_some()
+        unmatched = unmatched.strip_suffix(&*last.expand(vhost, text.len())?)?;
+
+        // The first occurrence of a literal leaves the most room for those after it.
+        for literal in middle {
+            let (_, after) = unmatched.split_once(&*literal.expand(vhost, text.len())?)?;
+            unmatched = after;
+        }
+        Some(())
     }
 }
 
 impl Literal {
-    /// `None` if the names of the virtual host alone have more than `len_max` bytes.
-    fn text(&self, vhost: &str, len_max: usize) -> Option<Cow<'_, str>> {
-        match self.0.split_first()? {
-            (only, []) => Some(only.into()),
-            (_, more) => (more.len() * vhost.len() <= len_max).then(|| self.0.join(vhost).into()),
+    /// Parses a text without wildcards, and fills in its claims. Their lengths are subtracted from
+    /// `bytes_left`.
+    fn parse(
+        text: &str,
+        claim: &dyn Fn(&str) -> Option<String>,
+        bytes_left: &mut usize,
+    ) -> Result<Self, InvalidScope> {
+        let mut texts = Vec::new();
+        let mut current = String::new();
+        let mut unparsed = text;
+
+        while let Some((before_brace, after_brace)) = unparsed.split_once('{') {
+            let (variable, after_variable) = after_brace
+                .split_once('}')
+                .ok_or(InvalidScope::UnclosedBrace)?;
+            unparsed = after_variable;
+            current += &decode_query(before_brace)?;
+
+            if variable == "vhost" {
+                texts.push(std::mem::take(&mut current));
+                continue;
+            }
+
+            // With an empty claim, `{team}*` would match everything.
+            let Some(value) = claim(variable).filter(|value| !value.is_empty()) else {
+                return Err(InvalidScope::UnusableClaim(variable.to_owned()));
+            };
+            *bytes_left = bytes_left
+                .checked_sub(value.len())
+                .ok_or(InvalidScope::TooLongWithClaims)?;
+            current += &value;
         }
+
+        current += &decode_query(unparsed)?;
+        texts.push(current);
+        Ok(Self(texts))
     }
+
+    /// The literal's text with `vhost` in place of each `{vhost}`. `None` if those names alone have
+    /// more than `len_max` bytes, so that a text which cannot match is not built.
+    fn expand(&self, vhost: &str, len_max: usize) -> Option<Cow<'_, str>> {
+        let (first, later) = self.0.split_first()?;
+        if later.is_empty() {
+            return Some(Cow::Borrowed(first));
+        }
+        if later.len() * vhost.len() > len_max {
+            return None;
+        }
+        Some(Cow::Owned(self.0.join(vhost)))
+    }
+}
+
+/// Decodes a text as in a URL's query: `+` is a space, and `%XX` a byte.
+fn decode_query(text: &str) -> Result<String, InvalidScope> {
+    percent_decode(&text.replace('+', " ")).ok_or(InvalidScope::PercentEncoding)
 }
 
 impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}/{}", self.access, self.vhost, self.name)?;
-        self.key.iter().try_for_each(|key| write!(f, "/{key}"))
+        if let Some(key) = &self.key {
+            write!(f, "/{key}")?;
+        }
+        Ok(())
     }
 }
 
 impl fmt::Display for Pattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let written = |Literal(texts): &Literal| {
-            texts
-                .iter()
-                .map(|text| percent_encode(text).to_string())
-                .collect::<Vec<_>>()
-                .join("{vhost}")
-        };
-        f.write_str(&self.0.iter().map(written).collect::<Vec<_>>().join("*"))
+        let literals: Vec<String> = self.0.iter().map(Literal::to_string).collect();
+        f.write_str(&literals.join("*"))
+    }
+}
+
+impl fmt::Display for Literal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let texts: Vec<String> = self
+            .0
+            .iter()
+            .map(|text| percent_encode(text).to_string())
+            .collect();
+        f.write_str(&texts.join("{vhost}"))
     }
 }
 
@@ -309,12 +408,12 @@ mod tests {
                 is_allowed,
                 "{scope} for {question:?} in {vhost}"
             );
-            scopes.iter().for_each(|scope| {
+            for scope in scopes.iter() {
                 assert_eq!(
                     Scope::parse(&scope.to_string(), &|_| None).as_ref(),
                     Ok(scope)
-                )
-            });
+                );
+            }
         }
     }
 

@@ -189,7 +189,9 @@ fn guest_may_log_in_only_from_loopback() {
 }
 
 fn credentials_of(mechanism: &str, response: &Bytes) -> Result<PlainCredentials, String> {
-    let Identity::Password(_, credentials) = Identity::from_sasl(mechanism, response)? else {
+    let Identity::Password(_, credentials) =
+        Identity::from_sasl(mechanism, response).map_err(|error| error.to_string())?
+    else {
         panic!("no password")
     };
     Ok(credentials)

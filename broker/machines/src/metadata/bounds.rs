@@ -8,10 +8,11 @@ use std::sync::Arc;
 
 use warren_model::types::short_str::LEN_MAX;
 
+use super::catalog::{Catalog, VhostContents};
 use super::change::Change;
+use super::parameter::Parameter;
 use super::policy::Policy;
-use super::view::{Catalog, VhostContents};
-use super::{Parameter, Refusal};
+use super::refusal::Refusal;
 
 /// The limit for a policy's pattern, for its definition as JSON, for a description and for a list
 /// of tags, in bytes.
@@ -20,77 +21,97 @@ const TEXT_BYTES_MAX: usize = 4 << 10;
 const VALUE_BYTES_MAX: usize = 64 << 10;
 /// The limit for the policies of a vhost, and for the parameters of the cluster.
 const COUNT_MAX: usize = 1_000;
-/// Setting a policy matches all policies of its vhost against all names in it. The names share
-/// these steps, which take about half a second.
+/// The budget for matching all policies of a vhost against all names in it, which setting a policy
+/// does. The names share these steps, which take about half a second.
 const VHOST_STEPS: usize = 1 << 24;
-/// The steps of one name, however many names there are. The least is enough for a thousand patterns
-/// like `^orders`, or for 64 like `\.dead$` and a name of 120 bytes.
+/// The steps that one name may take however many names there are. They are enough for a thousand
+/// patterns like `^orders`, or for 64 like `\.dead$` and a name of 120 bytes.
 const NAME_STEPS_MIN: usize = 8 << 10;
+/// The most steps that one name may take, however few names there are.
 const NAME_STEPS_MAX: usize = 64 << 10;
 
 impl Change {
-    /// Refuses a change with a name or a text that is too long. Declarations and bindings have
-    /// checks of their own.
+    /// Checks the sizes of the change's names and texts. Declarations and bindings have checks of
+    /// their own.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::NameTooLong`] or [`Refusal::TooLarge`] for the first that is too long.
     pub fn check_size(&self) -> Result<(), Refusal> {
-        let name = |name: &str| match name.len() {
-            0..=LEN_MAX => Ok(()),
-            len => Err(Refusal::NameTooLong(len)),
-        };
-        let size = |what, len, max| match len > max {
-            true => Err(Refusal::TooLarge { what, len, max }),
-            false => Ok(()),
-        };
-        let tags = |tags: &[String]| size("the list of tags", tags.join(",").len(), TEXT_BYTES_MAX);
-        let permission = |text: &String| size("the pattern", text.len(), VALUE_BYTES_MAX);
-        if let Self::AddVhost(vhost) | Self::SetVhost(vhost) = self {
-            name(&vhost.name)?;
-            size("the description", vhost.description.len(), TEXT_BYTES_MAX)?;
-            tags(&vhost.tags)
-        } else if let Self::AddUser(user) = self {
-            name(&user.name)?;
-            tags(&user.tags)
-        } else if let Self::SetTags { tags: new, .. } = self {
-            tags(new)
-        } else if let Self::SetPermissions(set) = self {
-            [&set.configure, &set.write, &set.read]
-                .into_iter()
-                .try_for_each(permission)
-        } else if let Self::SetTopicPermission(set) = self {
-            name(&set.exchange)?;
-            [&set.write, &set.read].into_iter().try_for_each(permission)
-        } else if let Self::SetPolicy(set) = self {
-            name(&set.name)?;
-            size("the pattern", set.pattern.len(), TEXT_BYTES_MAX)?;
-            let definition = serde_json::to_string(&set.definition).expect("it is JSON");
-            size("the definition", definition.len(), TEXT_BYTES_MAX)
-        } else if let Self::SetParameter(parameter) = self {
-            name(&parameter.component)?;
-            name(&parameter.name)?;
-            let owner = serde_json::to_string(&parameter.user).expect("it is JSON");
-            size(
-                "the list of the user's scopes",
-                owner.len(),
-                VALUE_BYTES_MAX,
-            )?;
-            size("the value", parameter.value.len(), VALUE_BYTES_MAX)
-        } else if let Self::Migrate { change, .. } = self {
-            change.check_size()
-        } else if let Self::SetMigration { vhost, .. } = self {
-            name(vhost)
-        } else {
-            Ok(())
+        match self {
+            Self::AddVhost(vhost) | Self::SetVhost(vhost) => {
+                check_name_len(&vhost.name)?;
+                check_text_len("the description", &vhost.description, TEXT_BYTES_MAX)?;
+                check_tags_len(&vhost.tags)
+            }
+            Self::AddUser(user) => {
+                check_name_len(&user.name)?;
+                check_tags_len(&user.tags)
+            }
+            Self::SetTags { tags, .. } => check_tags_len(tags),
+            Self::SetPermissions(set) => {
+                check_permission_len(&set.configure)?;
+                check_permission_len(&set.write)?;
+                check_permission_len(&set.read)
+            }
+            Self::SetTopicPermission(set) => {
+                check_name_len(&set.exchange)?;
+                check_permission_len(&set.write)?;
+                check_permission_len(&set.read)
+            }
+            Self::SetPolicy(set) => {
+                check_name_len(&set.name)?;
+                check_text_len("the pattern", &set.pattern, TEXT_BYTES_MAX)?;
+                let definition = serde_json::to_string(&set.definition).expect("it is JSON");
+                check_text_len("the definition", &definition, TEXT_BYTES_MAX)
+            }
+            Self::SetParameter(parameter) => {
+                check_name_len(&parameter.component)?;
+                check_name_len(&parameter.name)?;
+                let owner = serde_json::to_string(&parameter.user).expect("it is JSON");
+                check_text_len("the list of the user's scopes", &owner, VALUE_BYTES_MAX)?;
+                check_text_len("the value", &parameter.value, VALUE_BYTES_MAX)
+            }
+            Self::Migrate { change, .. } => change.check_size(),
+            Self::SetMigration { vhost, .. } => check_name_len(vhost),
+            _ => Ok(()),
         }
     }
 }
 
+/// Refuses a name that does not fit into an AMQP short string.
+pub(super) fn check_name_len(name: &str) -> Result<(), Refusal> {
+    if name.len() > LEN_MAX {
+        return Err(Refusal::NameTooLong(name.len()));
+    }
+    Ok(())
+}
+
+/// Refuses a text of more than `max` bytes. `what` names it in the refusal.
+fn check_text_len(what: &'static str, text: &str, max: usize) -> Result<(), Refusal> {
+    let len = text.len();
+    if len > max {
+        return Err(Refusal::TooLarge { what, len, max });
+    }
+    Ok(())
+}
+
+fn check_tags_len(tags: &[String]) -> Result<(), Refusal> {
+    check_text_len("the list of tags", &tags.join(","), TEXT_BYTES_MAX)
+}
+
+fn check_permission_len(pattern: &str) -> Result<(), Refusal> {
+    check_text_len("the pattern", pattern, VALUE_BYTES_MAX)
+}
+
 impl Catalog {
-    /// Refuses a new parameter if there are too many.
+    /// Refuses a parameter if there would be too many with it.
     pub(super) fn check_parameter(&self, parameter: &Parameter) -> Result<(), Refusal> {
-        let is_new = !self.parameters.contains_key(&parameter.key());
-        check_count(
-            "parameters in a cluster",
-            self.parameters.len() + usize::from(is_new),
-        )
+        let mut count = self.parameters.len();
+        if !self.parameters.contains_key(&parameter.key()) {
+            count += 1;
+        }
+        check_count("parameters in a cluster", count)
     }
 }
 
@@ -98,13 +119,23 @@ impl VhostContents {
     /// Refuses a policy if there would be too many, or if matching them would take too long for a
     /// name.
     pub(super) fn check_policy(&self, policy: &Policy) -> Result<(), Refusal> {
-        let key = (policy.set.operator, policy.set.name.clone());
-        let others = self.policies.iter().filter(|(other, _)| **other != key);
-        let all: Vec<&Policy> = others.map(|(_, other)| &**other).chain([policy]).collect();
-        check_count("policies in a vhost", all.len())?;
-        let queues = self.queues.keys().map(|name| name.as_str());
-        let mut names = queues.chain(self.exchanges.keys().map(|name| name.as_str()));
-        names.try_for_each(|name| self.check_steps(all.iter().copied(), name))
+        let key = policy.key();
+        let mut policies: Vec<&Policy> = self
+            .policies
+            .iter()
+            .filter(|(other_key, _)| **other_key != key)
+            .map(|(_, other)| other.as_ref())
+            .collect();
+        policies.push(policy);
+        check_count("policies in a vhost", policies.len())?;
+
+        for name in self.queues.keys() {
+            self.check_steps(policies.iter().copied(), name)?;
+        }
+        for name in self.exchanges.keys() {
+            self.check_steps(policies.iter().copied(), name)?;
+        }
+        Ok(())
     }
 
     /// Refuses the name of a new queue or exchange if matching the policies against it would take
@@ -113,37 +144,43 @@ impl VhostContents {
         self.check_steps(self.policies.values().map(Arc::as_ref), name)
     }
 
-    /// Counts all policies, also those that others hide, so that clearing a policy never adds to
-    /// the steps.
+    /// Refuses `name` if matching `policies` against it takes more than its share of the vhost's
+    /// steps. Policies that others override count too, so that clearing a policy never adds steps.
     fn check_steps<'a>(
         &self,
         policies: impl Iterator<Item = &'a Policy>,
         name: &str,
     ) -> Result<(), Refusal> {
-        let names = self.queues.len() + self.exchanges.len();
-        let max = (VHOST_STEPS / names.max(1)).clamp(NAME_STEPS_MIN, NAME_STEPS_MAX);
-        let mut steps = 0;
+        let name_count = self.queues.len() + self.exchanges.len();
+        let max = (VHOST_STEPS / name_count.max(1)).clamp(NAME_STEPS_MIN, NAME_STEPS_MAX);
+
+        let mut total_steps = 0;
         let mut costliest = (0, "");
         for policy in policies {
-            let own = policy.steps(name, max).unwrap_or(max + 1);
-            steps += own;
-            costliest = costliest.max((own, policy.set.name.as_str()));
-            if steps > max {
-                let name = name.to_owned();
-                let policy = costliest.1.to_owned();
-                return Err(Refusal::TooMuchMatching { name, policy, max });
+            let steps = policy.matching_steps(name, max).unwrap_or(max + 1);
+            total_steps += steps;
+            costliest = costliest.max((steps, policy.set.name.as_str()));
+
+            if total_steps > max {
+                let (_, costliest_policy) = costliest;
+                return Err(Refusal::TooMuchMatching {
+                    name: name.to_owned(),
+                    policy: costliest_policy.to_owned(),
+                    max,
+                });
             }
         }
         Ok(())
     }
 }
 
+/// Refuses a `count` above [`COUNT_MAX`]. `what` says in the refusal what is counted.
 fn check_count(what: &'static str, count: usize) -> Result<(), Refusal> {
-    match count {
-        0..=COUNT_MAX => Ok(()),
-        _ => Err(Refusal::TooMany {
+    if count > COUNT_MAX {
+        return Err(Refusal::TooMany {
             what,
             max: COUNT_MAX,
-        }),
+        });
     }
+    Ok(())
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use warren_model::exchange;
 use warren_model::message::deduplication;
@@ -12,15 +13,18 @@ use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
 use super::arguments::{self, keys::policy_key_since};
-use super::bridge_leases::{Checkpoint, LeaseStep};
-use super::connections::TrackedConnection;
+use super::bridge_leases::LeaseStep;
+use super::codec;
 use super::filters::ChangeFilters;
 use super::limits::Limits;
 use super::migration::Migration;
-use super::objects::{Destination, NodeIncarnation, Placement, Wish};
+use super::objects::{Binding, Destination, NodeIncarnation, Placement, TrackedConnection, Wish};
+use super::parameter::Parameter;
+use super::permission::{SetPermissions, SetTopicPermission};
 use super::policy::SetPolicy;
 use super::refusal::Refusal;
-use crate::auth::{Owner, PasswordHash};
+use super::requests::Request;
+use crate::auth::PasswordHash;
 
 /// A change of the metadata. Proposed anywhere, applied everywhere.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -28,109 +32,158 @@ pub enum Change {
     /// Sets the cluster id and creates the first vhost and user. Has no effect on a cluster that
     /// has been bootstrapped.
     Bootstrap(Bootstrap),
+    /// Creates a vhost with its predeclared exchanges and its defaults. Refused if the vhost
+    /// exists.
     AddVhost(DescribeVhost),
     /// Replaces a vhost's description, tags, default queue type and deletion protection.
     SetVhost(DescribeVhost),
     /// Deletes the vhost and everything in it.
     DeleteVhost {
+        /// The vhost to delete.
         name: VhostName,
     },
+    /// Creates a user. Refused if the user exists.
     AddUser(AddUser),
+    /// Replaces a user's password. A new password also invalidates the user's console tokens.
     ChangePassword {
+        /// The user whose password changes.
         name: UserName,
+        /// The new password's hash; `None` disables password login.
         #[serde(with = "super::codec::password")]
         password: Option<PasswordHash>,
     },
+    /// Replaces a user's tags.
     SetTags {
+        /// The user whose tags change.
         name: UserName,
+        /// All tags that the user is to have.
         tags: Vec<String>,
     },
+    /// Deletes a user with its permissions.
     DeleteUser {
+        /// The user to delete.
         name: UserName,
     },
     /// Revokes one of the user's console tokens.
     RevokeToken {
+        /// The user to whom the token was issued.
         user: UserName,
+        /// The token's id.
         token: u64,
     },
     /// Revokes a console token of a user from another backend. Such users are hashed into buckets,
     /// because their number has no bound.
     RevokeExternalToken {
+        /// The bucket to which the user hashes.
         bucket: u8,
+        /// The token's id.
         token: u64,
     },
+    /// Sets or replaces a user's permissions in a vhost.
     SetPermissions(SetPermissions),
+    /// Removes a user's permissions in a vhost, so that the user can no longer connect to it.
     ClearPermissions {
+        /// The user who loses the permissions.
         user: UserName,
+        /// The vhost in which they applied.
         vhost: VhostName,
     },
+    /// Creates an exchange, or checks that the existing one is equivalent.
     DeclareExchange(DeclareExchange),
+    /// Deletes an exchange with its bindings. Also succeeds if it does not exist.
     DeleteExchange(DeleteExchange),
+    /// Creates a queue, or checks that the existing one is equivalent. The reply has the queue.
     DeclareQueue(DeclareQueue),
     /// Creates a protocol's store, unless it exists.
     DeclareStore {
+        /// The vhost that the store serves.
         vhost: VhostName,
+        /// The store's name, which selects its state machine.
         name: QueueName,
+        /// The store's replicas, if it is new.
         placement: Placement,
     },
     /// Removes a queue with all that it holds, even an [ended](super::Purpose::Ended) one. Also
     /// succeeds if it does not exist.
     DiscardQueue {
+        /// The queue's group.
         group: GroupId,
     },
     /// Deletes the queue. If it may have dead letters, it stays as an ended queue. Also succeeds if
     /// it does not exist.
     DeleteQueue {
+        /// The queue's group.
         group: GroupId,
     },
     /// Sets a replicated queue's target replicas and its preferred leader (0: any). The queue's
     /// leader then reconfigures its group.
     PlaceQueue {
+        /// The queue's group.
         group: GroupId,
+        /// The nodes that are to have the queue's replicas.
         replicas: Vec<NodeId>,
+        /// The preferred leader; 0: any.
         leader: NodeId,
+        /// Replaces what operators have asked for the queue's placement.
         wish: Wish,
-        /// The placement for which the change was planned. If it is given, the change does nothing
-        /// to any other.
+        /// The placement on which the change was planned. If it is given, and the queue has another
+        /// one by now, the change does nothing.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expected: Option<Box<Placement>>,
     },
-    /// The new node has got its share of the replicas and leaders.
+    /// Records that a new node has got its share of the replicas and leaders.
     ShareAssigned {
+        /// The node that no longer awaits its share.
         node: NodeId,
     },
     /// Reports that the queue's group now consists of exactly the target replicas of this placement
     /// epoch.
     QueueMoved {
+        /// The queue's group.
         group: GroupId,
+        /// The epoch of the move that is complete.
         placement_epoch: u64,
     },
-    /// Declares a queue for the stored replicas of `group`, whose own declaration was in a lost
-    /// entry. If only its last move was, the queue gets the placement of `declare`, and nothing
-    /// else.
+    /// Declares a queue for the stored replicas of `group`, whose declaration was in a lost entry.
+    /// If only the queue's last move was lost, the queue gets the placement of `declare`, and
+    /// nothing else changes.
     AdoptQueue {
+        /// The group of the stored replicas.
         group: GroupId,
+        /// The queue's declaration, with the placement that its replicas have stored.
         declare: DeclareQueue,
     },
-    /// The queue's replicas must not apply this entry of their log, because they crash on it.
+    /// Tells a queue's replicas not to apply an entry of their log, because they crash on it.
     SkipEntry {
+        /// The queue's group.
         group: GroupId,
+        /// The entry's index in the queue's log.
         entry: u64,
     },
     /// Starts or stops moving leaders and clients off the node. Draining ends when the node
     /// restarts.
     DrainNode {
+        /// The node that starts or stops draining.
         node: NodeId,
+        /// True to start draining, false to stop.
         draining: bool,
     },
+    /// Adds a binding. Also succeeds if it exists.
     Bind(Bind),
+    /// Removes a binding. Also succeeds if it does not exist.
     Unbind(Bind),
-    /// Also succeeds if the inbox does not exist.
+    /// Adds and removes filters of an inbox or a store. Also succeeds if that queue does not exist.
     ChangeFilters(ChangeFilters),
+    /// Announces that an incarnation of a node is running. This ends the node's earlier
+    /// incarnations.
     NodeUp {
+        /// The incarnation that announces itself.
         process: NodeIncarnation,
+        /// The node's name.
         name: String,
+        /// The address at which other nodes reach this one.
         address: String,
+        /// The node's failure domain; empty: none.
         zone: String,
         /// The id of the data directory, which is the first incarnation that used it; 0: unknown.
         data_dir_id: u64,
@@ -143,16 +196,22 @@ pub enum Change {
     /// Switches the cluster to a newer format version, for good. Refused unless every node runs and
     /// supports it.
     RaiseVersion {
+        /// The format version to switch to.
         version: u16,
     },
-    /// All incarnations of `process.node` up to `process.incarnation` have ended.
+    /// Marks an incarnation of a node as ended, and all earlier ones. This deletes their transient
+    /// queues.
     NodeDown {
+        /// The latest incarnation that has ended.
         process: NodeIncarnation,
     },
     /// Adds the node to the cluster. Idempotent.
     JoinNode {
+        /// The joining node's id.
         node: NodeId,
+        /// The node's name, which no other member may have.
         name: String,
+        /// The address at which other nodes reach this one. No other member may have it.
         address: String,
         /// The id of the node's data directory, which is the first incarnation that used it.
         data_dir_id: u64,
@@ -160,6 +219,7 @@ pub enum Change {
     /// Forced recovery after quorum loss: the cluster continues with the survivors' data and
     /// forgets all other nodes.
     ForceRecovery {
+        /// The one or two nodes that remain.
         survivors: Vec<NodeId>,
         /// Bans the non-survivors' data directories with ids up to and including this one from the
         /// cluster.
@@ -169,87 +229,124 @@ pub enum Change {
     },
     /// Forced recovery of one queue: it continues with the data of these replicas, at most two.
     ForceQueueRecovery {
+        /// The queue's group.
         group: GroupId,
+        /// The replicas that remain.
         survivors: Vec<NodeId>,
         /// The recovery epoch of the survivors' replicas. If the queue is in another epoch, a later
         /// forced recovery has abandoned these replicas, and the change is refused.
         known_epoch: u64,
     },
-    /// The node is no longer part of the cluster, for good. Refused while queues have replicas
-    /// there.
+    /// Removes a node from the cluster for good. Refused while the node is alive, or queues have
+    /// replicas on it.
     NodeForgotten {
+        /// The node to remove.
         node: NodeId,
     },
     /// Deletes the session's exclusive queues.
     SessionEnded {
+        /// The session that has ended.
         session: SessionId,
     },
     /// Adds a policy, or replaces the one with the same name.
     SetPolicy(SetPolicy),
+    /// Removes a policy. Refused if it does not exist.
     ClearPolicy {
+        /// The policy's vhost.
         vhost: VhostName,
+        /// The policy's name.
         name: String,
+        /// Whether it is an operator policy. Those have their own namespace.
         operator: bool,
     },
     /// Replaces all limits of the vhost.
     SetVhostLimits {
+        /// The vhost whose limits change.
         vhost: VhostName,
+        /// All limits that the vhost is to have.
         limits: Limits,
     },
     /// Replaces all limits of the user.
     SetUserLimits {
+        /// The user whose limits change.
         user: UserName,
+        /// All limits that the user is to have.
         limits: Limits,
     },
+    /// Sets or replaces a user's permission for the routing keys of one topic exchange.
     SetTopicPermission(SetTopicPermission),
     /// Clears a user's topic permission for `exchange`, or for all exchanges of the vhost if none
     /// is given.
     ClearTopicPermission {
+        /// The user whose topic permission is cleared.
         user: UserName,
+        /// The vhost of the exchange.
         vhost: VhostName,
+        /// The topic exchange; `None`: all of the vhost's.
         exchange: Option<ExchangeName>,
     },
+    /// Adds or replaces a runtime parameter. A shovel that is replaced keeps its checkpoint.
     SetParameter(Parameter),
+    /// Removes a runtime parameter. Refused if it does not exist.
     ClearParameter {
+        /// The parameter's vhost; empty for a global parameter.
         vhost: VhostName,
+        /// The parameter's component; empty for a global parameter.
         component: String,
+        /// The parameter's name.
         name: String,
     },
-    /// Does nothing unless the lease of the bridge with this number still has this epoch.
+    /// Performs a step on a bridge's lease. Does nothing unless the lease still has the given
+    /// epoch.
     BridgeLease {
+        /// The bridge's id.
         bridge: u64,
+        /// The epoch that the proposer has seen; 0: the bridge had no lease.
         epoch: u64,
+        /// What to do if the epoch is still current.
         step: LeaseStep,
     },
-    /// Replaces the record of the same revision (0: there is none). Creates the vhost if it is
-    /// missing, so that no client finds it without the record.
+    /// Stores a vhost's migration record. Creates the vhost if it is missing, so that no client
+    /// finds it without the record.
     SetMigration {
+        /// The vhost that migrates.
         vhost: VhostName,
+        /// The new record. The change is refused unless its revision is that of the stored record,
+        /// or 0 if there is none.
         migration: Box<Migration>,
     },
-    /// A change that the vhost's migration makes. Refused unless the record still has this
-    /// revision.
+    /// Makes a change on behalf of a vhost's migration. Refused unless the migration's record still
+    /// has this revision.
     Migrate {
+        /// The vhost that migrates.
         vhost: VhostName,
+        /// The revision of the record on which the change was decided.
         revision: u64,
+        /// The change to make.
         change: Box<Change>,
     },
     /// Creates the [event exchange](super::EVENT_EXCHANGE) in this vhost, unless it exists.
     DeclareEventExchange {
+        /// The vhost that gets the exchange.
         vhost: VhostName,
     },
     /// Adds tracked connections, and then removes some.
     TrackConnections {
+        /// The connections to track from now on.
         added: Vec<(SessionId, TrackedConnection)>,
+        /// The connections that need no more tracking.
         removed: Vec<SessionId>,
     },
-    /// Sets the addresses that this incarnation tells clients, by the names of its listeners.
+    /// Sets the addresses at which clients reach an incarnation. Does nothing unless it is its
+    /// node's latest one.
     Advertise {
+        /// The incarnation whose addresses these are.
         process: NodeIncarnation,
+        /// The host and port of each listener, by the listener's name.
         addresses: BTreeMap<String, (String, u16)>,
     },
-    /// Makes all these changes in their order, or none. They declare, bind or delete exchanges and
-    /// queues.
+    /// Makes all these changes in their order, or none. They may only declare or delete exchanges
+    /// and queues, or add bindings.
     All(Vec<Change>),
     /// Changes nothing. Once it is applied on the proposer's node, that node has all changes that
     /// were committed before it was proposed.
@@ -257,7 +354,15 @@ pub enum Change {
 }
 
 impl Change {
-    /// Puts a queue on exactly these nodes, where it is to stay.
+    /// Encodes the command for an entry's payload, which may hold several commands in a row.
+    pub fn encode(&self, request: Request) -> Bytes {
+        let mut line = Vec::new();
+        codec::append_json(&mut line, &request, b' ');
+        codec::append_json(&mut line, self, b'\n');
+        line.into()
+    }
+
+    /// The change that moves a queue to exactly these nodes, and pins it there.
     pub fn pin_queue(group: GroupId, replicas: Vec<NodeId>, leader: NodeId) -> Self {
         let wish = Wish {
             size: u32::try_from(replicas.len()).ok(),
@@ -273,8 +378,8 @@ impl Change {
         }
     }
 
-    /// Whether this adds or removes queues, exchanges or bindings, as clients do in their daily
-    /// work, or is a bridge's.
+    /// Whether this is a change that clients and bridges cause in their daily work, such as a
+    /// declaration or a binding, rather than a change of settings or of the cluster.
     pub fn is_topology(&self) -> bool {
         matches!(
             self,
@@ -324,7 +429,7 @@ impl Change {
     pub fn since(&self) -> u16 {
         match self {
             Self::DeclareExchange(declare)
-                if declare.matching() == Some(exchange::Kind::Deduplication) =>
+                if declare.matching_kind() == Some(exchange::Kind::Deduplication) =>
             {
                 version::MESSAGE_GROUPS
             }
@@ -395,76 +500,87 @@ impl Change {
         }
     }
 
-    /// Checks that a cluster with the format version `agreed` would obey all of this change. Only
-    /// the proposer asks. The machine must accept the arguments that an older build accepts and
-    /// ignores.
+    /// Checks that a cluster with the format version `agreed` would obey all of this change,
+    /// including its arguments. Only the proposer calls this: the machine must accept the arguments
+    /// that an older build accepts and ignores.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::ArgumentNotYet`] if an argument needs a newer version, or else
+    /// [`Refusal::NotYet`] if the change itself does.
     pub fn check_version(&self, agreed: u16) -> Result<(), Refusal> {
-        let (argument, since) = if let Self::DeclareQueue(declare) = self {
-            let all = declare
-                .arguments
-                .iter()
-                .map(|(name, _)| (name.as_str(), arguments::since(name)));
-            all.max_by_key(|(_, since)| *since).unwrap_or_default()
-        } else if let Self::DeclareExchange(declare) = self
-            && declare
-                .kind
-                .parse()
-                .is_ok_and(|kind: exchange::Kind| kind.key_cache(&declare.arguments).is_some())
-        {
-            (deduplication::ENABLED, version::MESSAGE_GROUPS)
-        } else if let Self::Migrate { change, .. } = self {
+        if let Self::Migrate { change, .. } = self {
             return change.check_version(agreed);
-        } else {
-            ("", 0)
-        };
-        match (since > agreed, self.since()) {
-            (true, _) => Err(Refusal::ArgumentNotYet {
+        }
+
+        if let Some((argument, since)) = self.newest_argument()
+            && since > agreed
+        {
+            return Err(Refusal::ArgumentNotYet {
                 argument: argument.to_owned(),
                 since,
                 agreed,
-            }),
-            (_, since) if since > agreed => Err(Refusal::NotYet { since, agreed }),
-            _ => Ok(()),
+            });
+        }
+
+        let since = self.since();
+        if since > agreed {
+            return Err(Refusal::NotYet { since, agreed });
+        }
+        Ok(())
+    }
+
+    /// The name of the declaration's argument that needs the highest format version, with that
+    /// version. `None` if no argument matters.
+    fn newest_argument(&self) -> Option<(&str, u16)> {
+        match self {
+            Self::DeclareQueue(declare) => declare
+                .arguments
+                .iter()
+                .map(|(name, _)| (name.as_str(), arguments::since(name)))
+                .max_by_key(|(_, since)| *since),
+            Self::DeclareExchange(declare) if declare.has_key_cache() => {
+                Some((deduplication::ENABLED, version::MESSAGE_GROUPS))
+            }
+            _ => None,
         }
     }
 }
 
-impl DeclareExchange {
-    /// The type that would route its messages; `None` if the type is unknown.
-    fn matching(&self) -> Option<exchange::Kind> {
-        Some(
-            self.kind
-                .parse::<exchange::Kind>()
-                .ok()?
-                .matching(&self.arguments),
-        )
-    }
-}
-
+/// What a new cluster begins with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bootstrap {
     /// The format version with which the cluster begins.
     pub version: u16,
+    /// The cluster's random id.
     pub cluster_id: String,
     /// The random key that signs the console's tokens. Unlike the cluster's id, it is never shown.
     pub token_key: String,
+    /// The name of the first vhost.
     pub vhost: VhostName,
+    /// The first user.
     pub user: AddUser,
-    /// What `user` may configure, write and read in `vhost`; `None` for everything.
+    /// The regular expressions for what `user` may configure, write and read in `vhost`, in that
+    /// order; `None` allows everything.
     pub permissions: Option<[String; 3]>,
+    /// The limits, policies and further users of the first vhost.
     pub defaults: VhostDefaults,
 }
 
+/// The attributes of a vhost that is added or updated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeVhost {
+    /// The vhost's name.
     pub name: VhostName,
+    /// Free text for operators.
     pub description: String,
+    /// Labels for operators.
     pub tags: Vec<String>,
     /// The type of queues that are declared without one; empty: classic.
     pub default_queue_type: String,
     /// Whether the vhost is protected from deletion.
     pub is_protected: bool,
-    /// Ignored unless the vhost is new.
+    /// The limits, policies and users with which the vhost begins. Ignored unless the vhost is new.
     pub defaults: VhostDefaults,
 }
 
@@ -472,86 +588,43 @@ pub struct DescribeVhost {
 /// the vhost without it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VhostDefaults {
+    /// The limits on the vhost's connections and queues.
     pub limits: Limits,
+    /// The vhost's first policies.
     pub policies: Vec<SetPolicy>,
-    /// Users with what they may configure, write and read. One who exists only gets the
-    /// permissions.
+    /// Users, each with the regular expressions for what it may configure, write and read. A user
+    /// that exists already only gets the permissions.
     pub users: Vec<(AddUser, [String; 3])>,
 }
 
+/// A user that is to be created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddUser {
+    /// The name with which the user logs in.
     pub name: UserName,
     /// The user's password hash; `None` disables password login.
     #[serde(with = "super::codec::password")]
     pub password: Option<PasswordHash>,
+    /// The user's tags, such as `administrator`.
     pub tags: Vec<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetPermissions {
-    pub user: UserName,
-    pub vhost: VhostName,
-    pub configure: String,
-    pub write: String,
-    pub read: String,
-}
-
-/// The routing keys that a user may use when publishing or binding to a topic exchange.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetTopicPermission {
-    pub user: UserName,
-    pub vhost: VhostName,
-    pub exchange: ExchangeName,
-    pub write: String,
-    pub read: String,
-}
-
-/// A runtime parameter, opaque to the machine. It is a global parameter if vhost and component are
-/// empty.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Parameter {
-    pub vhost: VhostName,
-    pub component: String,
-    pub name: String,
-    /// The parameter's value, as JSON text.
-    pub value: String,
-    /// For a shovel or an upstream: the user whose permissions limit its ends in this cluster;
-    /// `None`: no limits.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub user: Option<Owner>,
-    /// For a shovel or an upstream: it comes from a backup, and does not run until it is restarted
-    /// or set again.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_stopped: bool,
-    /// For a shovel: how far it has come.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub checkpoint: Option<Checkpoint>,
-    /// For a shovel whose user may not declare its own queue: that queue's name, and the
-    /// server-named one in its place.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub substitute: Option<Box<(String, String)>>,
-}
-
-impl Parameter {
-    pub(super) fn key(&self) -> (VhostName, String, String) {
-        (
-            self.vhost.clone(),
-            self.component.clone(),
-            self.name.clone(),
-        )
-    }
-}
-
+/// The declaration of an exchange, as a client sends it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DeclareExchange {
+    /// The vhost that is to contain the exchange.
     pub vhost: VhostName,
+    /// The exchange's name.
     pub name: ExchangeName,
-    /// `direct`, `fanout`, `topic`, `headers`, ...; unknown ones are refused.
+    /// The name of the exchange's type, such as `direct` or `topic`. An unknown type is refused.
     pub kind: String,
+    /// Whether the exchange survives a restart of the whole cluster.
     pub durable: bool,
+    /// Whether the exchange is deleted when the last binding from it is removed.
     pub auto_delete: bool,
+    /// Whether the exchange accepts messages only from other exchanges, not from clients.
     pub internal: bool,
+    /// Optional arguments, such as `alternate-exchange`.
     #[serde(with = "super::codec::table")]
     pub arguments: Table,
     /// The placement of the exchange's hidden queue, if its type has one. Ignored unless the
@@ -559,21 +632,45 @@ pub struct DeclareExchange {
     pub delays: Option<Placement>,
 }
 
+impl DeclareExchange {
+    /// The exchange type by whose rules its messages would be matched; `None` if the declared type
+    /// is unknown.
+    fn matching_kind(&self) -> Option<exchange::Kind> {
+        let kind: exchange::Kind = self.kind.parse().ok()?;
+        Some(kind.matching(&self.arguments))
+    }
+
+    /// Whether the exchange would de-duplicate messages.
+    fn has_key_cache(&self) -> bool {
+        match self.kind.parse::<exchange::Kind>() {
+            Ok(kind) => kind.key_cache(&self.arguments).is_some(),
+            Err(_) => false,
+        }
+    }
+}
+
+/// A request to delete an exchange.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteExchange {
+    /// The exchange's vhost.
     pub vhost: VhostName,
+    /// The exchange's name.
     pub name: ExchangeName,
+    /// Whether to refuse the deletion if the exchange is the source of a binding.
     pub if_unused: bool,
 }
 
+/// The declaration of a queue, with the placement that the proposer has chosen.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DeclareQueue {
+    /// The vhost that is to contain the queue.
     pub vhost: VhostName,
     /// The queue's name. For a server-named queue, the proposer has already generated the name.
     pub name: QueueName,
     /// The durable flag that the client sent. An exclusive queue is stored as not durable
     /// regardless.
     pub durable: bool,
+    /// Whether the queue is deleted when its last consumer has gone.
     pub auto_delete: bool,
     /// The declaring session, if the queue is exclusive.
     pub exclusive_owner: Option<SessionId>,
@@ -593,12 +690,18 @@ impl DeclareQueue {
     }
 }
 
+/// A binding that is to be added or removed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Bind {
+    /// The vhost of both the source and the destination.
     pub vhost: VhostName,
+    /// The exchange whose messages the binding routes.
     pub source: ExchangeName,
+    /// The queue or exchange that gets the matching messages.
     pub destination: Destination,
+    /// The binding key, which the source interprets according to its type.
     pub routing_key: RoutingKey,
+    /// The binding's arguments. They are part of its identity, whatever their order.
     #[serde(with = "super::codec::table")]
     pub arguments: Table,
     /// The requesting session, for the access check of exclusive queues. [`SessionId::SYSTEM`] has
@@ -606,13 +709,52 @@ pub struct Bind {
     pub session: SessionId,
 }
 
-/// Identifies a request. Every node applies the command, but only this incarnation of this node
-/// waits for the reply.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct Request {
-    pub node: NodeId,
-    pub incarnation: u64,
-    pub id: u64,
+impl Binding {
+    /// The request that creates or deletes this binding, on behalf of the broker itself.
+    pub fn to_bind(&self) -> Bind {
+        Bind {
+            vhost: self.vhost.clone(),
+            source: self.source.clone(),
+            destination: self.destination.clone(),
+            routing_key: self.routing_key.clone(),
+            arguments: self.arguments.unpack(),
+            session: SessionId::SYSTEM,
+        }
+    }
+}
+
+impl Migration {
+    /// The change that stores this record. It is refused if the stored record has another revision
+    /// by then.
+    pub fn store(self, vhost: &VhostName) -> Change {
+        Change::SetMigration {
+            vhost: vhost.clone(),
+            migration: Box::new(self),
+        }
+    }
+
+    /// Wraps `change` as a step of this migration. The step is refused if the stored record has
+    /// another revision by then.
+    pub fn fence(&self, vhost: &VhostName, change: Change) -> Change {
+        Change::Migrate {
+            vhost: vhost.clone(),
+            revision: self.revision,
+            change: Box::new(change),
+        }
+    }
+}
+
+/// Decodes the commands of an entry. Each is a line with a request id and a change. Stops at a line
+/// without a valid request id: no broker wrote it, so the rest cannot be trusted either.
+pub(super) fn decode_commands(
+    payload: &[u8],
+) -> impl Iterator<Item = (Request, Result<Change, Refusal>)> {
+    codec::lines(payload).map_while(|line| {
+        let separator = line.iter().position(|byte| *byte == b' ')?;
+        let (request_json, change_json) = line.split_at(separator);
+        let request = serde_json::from_slice::<Request>(request_json).ok()?;
+        let change = serde_json::from_slice::<Change>(change_json)
+            .map_err(|_| Refusal::Malformed("it does not decode"));
+        Some((request, change))
+    })
 }

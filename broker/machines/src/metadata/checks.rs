@@ -8,37 +8,52 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_model::exchange;
-use warren_model::types::Value;
+use warren_model::name::VhostName;
+use warren_model::types::{Table, Value};
 
 use super::arguments::{self, Arguments, Kind};
-use super::change::{Bind, DeclareExchange, DeclareQueue, DeleteExchange};
-use super::objects::{Binding, Destination, Exchange, Queue, Resource};
+use super::bounds::check_name_len;
+use super::catalog::{BindingKey, Catalog, VhostContents};
+use super::change::{Bind, Change, DeclareExchange, DeclareQueue, DeleteExchange};
+use super::objects::{Binding, Destination, Exchange, Queue};
 use super::refusal::Refusal;
-use super::view::{BindingKey, Catalog, VhostContents};
+use super::resource::Resource;
 
-/// The maximum length of a name in bytes, which is that of an AMQP short string.
-const NAME_LEN_MAX: usize = 255;
+/// The prefix of the names that only the broker may give to queues and exchanges.
+const RESERVED_PREFIX: &str = "amq.";
 
-/// Whether a client may declare a queue with this name, existing or not.
+/// Checks that a client may declare a queue with this name, whether or not it exists.
+///
+/// # Errors
+///
+/// Refuses a name that begins with `amq.` or is too long.
 pub fn check_queue_name(name: &str) -> Result<(), Refusal> {
     // This also refuses recovering clients that redeclare a server-generated name.
-    if name.starts_with("amq.") {
+    if name.starts_with(RESERVED_PREFIX) {
         return Err(Refusal::ReservedQueueName(name.into()));
     }
-    check_len(name)
+    check_name_len(name)
 }
 
-/// Refuses the default exchange and names that are too long.
+/// Checks that a client may declare, delete or bind the exchange with this name.
+///
+/// # Errors
+///
+/// Refuses the default exchange, and a name that is too long.
 pub fn check_exchange_name(name: &str) -> Result<(), Refusal> {
     if name.is_empty() {
         Err(Refusal::DefaultExchange)
     } else {
-        check_len(name)
+        check_name_len(name)
     }
 }
 
-/// Whether the server may choose the name of a queue with these arguments.
-pub fn check_server_named(arguments: &warren_model::types::Table) -> Result<(), Refusal> {
+/// Checks that the server may choose the name of a queue with these arguments.
+///
+/// # Errors
+///
+/// Refuses any queue but a classic one.
+pub fn check_server_named(arguments: &Table) -> Result<(), Refusal> {
     match Kind::of(arguments) {
         Kind::Classic => Ok(()),
         kind @ (Kind::Quorum | Kind::Stream) => Err(Refusal::ServerNamed(kind)),
@@ -51,19 +66,26 @@ pub fn fill_in_type(vhost_default: &str, node_default: Kind, declare: &mut Decla
     if declare.arguments.contains("x-queue-type") || declare.is_transient() || declare.auto_delete {
         return;
     }
-    let kind = match vhost_default {
-        "" if node_default == Kind::Classic => return,
-        "" => Bytes::from_static(node_default.name().as_bytes()),
-        named => Bytes::copy_from_slice(named.as_bytes()),
+
+    let type_name = if !vhost_default.is_empty() {
+        Bytes::copy_from_slice(vhost_default.as_bytes())
+    } else if node_default != Kind::Classic {
+        Bytes::from_static(node_default.name().as_bytes())
+    } else {
+        // A queue without the argument is a classic one anyway.
+        return;
     };
     declare
         .arguments
-        .insert("x-queue-type", Value::LongStr(kind));
+        .insert("x-queue-type", Value::LongStr(type_name));
 }
 
-/// Validates the declaration of a new queue: first its arguments, then its properties.
+/// Validates the declaration of a new queue, and returns its parsed arguments. The proposer calls
+/// this after [`Catalog::check_queue_declare`] has found that the queue is new.
 ///
-/// For the proposer, after [`Catalog::check_queue_declare`] has answered that the queue is new.
+/// # Errors
+///
+/// Refuses an invalid argument, or else a property that the queue's type does not allow.
 pub fn check_new_queue(declare: &DeclareQueue) -> Result<Arguments, Refusal> {
     let kind = Kind::of(&declare.arguments);
     let arguments = arguments::validate(kind, &declare.name, &declare.vhost, &declare.arguments)?;
@@ -73,23 +95,26 @@ pub fn check_new_queue(declare: &DeclareQueue) -> Result<Arguments, Refusal> {
 
 /// Refuses a quorum queue or stream that is auto-delete, exclusive or non-durable.
 pub(super) fn check_queue_flags(kind: Kind, declare: &DeclareQueue) -> Result<(), Refusal> {
-    let refuse = |property| {
-        let resource = Resource::queue(&declare.vhost, &declare.name);
-        Err(Refusal::InvalidProperty { property, resource })
-    };
-    match kind {
-        Kind::Classic => Ok(()),
-        Kind::Quorum | Kind::Stream if declare.auto_delete => refuse("auto-delete"),
-        Kind::Quorum | Kind::Stream if declare.exclusive_owner.is_some() => {
-            refuse("exclusive-owner")
-        }
-        Kind::Quorum | Kind::Stream if !declare.durable => refuse("non-durable"),
-        Kind::Quorum | Kind::Stream => Ok(()),
+    if kind == Kind::Classic {
+        return Ok(());
     }
+
+    let property = if declare.auto_delete {
+        "auto-delete"
+    } else if declare.exclusive_owner.is_some() {
+        "exclusive-owner"
+    } else if !declare.durable {
+        "non-durable"
+    } else {
+        return Ok(());
+    };
+    let resource = Resource::queue(&declare.vhost, &declare.name);
+    Err(Refusal::InvalidProperty { property, resource })
 }
 
-/// Checks that `declare` is equivalent to the existing queue.
-fn check_queue_declare(
+/// Checks that `declare` is equivalent to the existing queue, in the arguments that the format
+/// `version` knows.
+fn check_queue_equivalent(
     existing: &Queue,
     declare: &DeclareQueue,
     version: u16,
@@ -107,7 +132,8 @@ fn check_queue_declare(
         resource,
     )?;
     arguments::check_queue_arguments(
-        (existing.kind, version),
+        existing.kind,
+        version,
         &existing.arguments.unpack(),
         &declare.arguments,
         resource,
@@ -115,6 +141,10 @@ fn check_queue_declare(
 }
 
 /// Checks that `declare` is equivalent to the existing exchange.
+///
+/// # Errors
+///
+/// Returns [`Refusal::Inequivalent`] for the first property or argument that differs.
 pub fn check_exchange_declare(
     existing: &Exchange,
     declare: &DeclareExchange,
@@ -137,47 +167,41 @@ pub fn check_exchange_declare(
     arguments::check_exchange_arguments(&existing.arguments.unpack(), &declare.arguments, resource)
 }
 
-fn check_len(name: &str) -> Result<(), Refusal> {
-    if name.len() > NAME_LEN_MAX {
-        Err(Refusal::NameTooLong(name.len()))
-    } else {
-        Ok(())
-    }
-}
-
 impl Catalog {
-    pub(super) fn space(&self, vhost: &str) -> Result<&VhostContents, Refusal> {
-        self.vhosts
-            .get(vhost)
-            .ok_or_else(|| Refusal::NoVhost(vhost.into()))
-    }
-
     /// Returns the queue if it exists and is equivalent; `None` if it would be new.
     ///
     /// The name is not checked, since the server may choose reserved ones; see
     /// [`check_queue_name`].
+    ///
+    /// # Errors
+    ///
+    /// Refuses if the vhost does not exist, the name is too long, the existing queue differs or is
+    /// locked, or matching the policies against a new name would take too long.
     pub fn check_queue_declare(
         &self,
         declare: &DeclareQueue,
     ) -> Result<Option<Arc<Queue>>, Refusal> {
-        let space = self.space(&declare.vhost)?;
-        check_len(&declare.name)?;
-        let Some(existing) = space.queues.get(&*declare.name) else {
-            return space.check_new_name(&declare.name).map(|()| None);
+        let contents = self.expect_contents(&declare.vhost)?;
+        check_name_len(&declare.name)?;
+        let Some(existing) = contents.queues.get(&*declare.name) else {
+            contents.check_new_name(&declare.name)?;
+            return Ok(None);
         };
-        check_queue_declare(existing, declare, self.version())?;
+        check_queue_equivalent(existing, declare, self.version())?;
         Ok(Some(existing.clone()))
     }
 
     /// Checks that one more queue fits within the cluster-wide limit `max`; 0: no limit.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::ClusterQueueLimit`] if the limit is reached.
     pub fn check_queues_max(&self, declare: &DeclareQueue, max: u64) -> Result<(), Refusal> {
-        let count = || {
-            self.vhosts
-                .values()
-                .map(|space| space.queue_count() as u64)
-                .sum::<u64>()
-        };
-        if max > 0 && count() >= max {
+        if max == 0 {
+            return Ok(());
+        }
+        let count: usize = self.vhosts.values().map(VhostContents::queue_count).sum();
+        if count as u64 >= max {
             let queue = declare.name.clone();
             return Err(Refusal::ClusterQueueLimit { queue, max });
         }
@@ -185,14 +209,20 @@ impl Catalog {
     }
 
     /// Checks that one more exchange fits within the cluster-wide limit `max`; 0: no limit.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::ExchangeLimit`] if the limit is reached.
     pub fn check_exchanges_max(&self, declare: &DeclareExchange, max: u64) -> Result<(), Refusal> {
-        let count = || {
-            self.vhosts
-                .values()
-                .map(|space| space.exchanges.len() as u64)
-                .sum::<u64>()
-        };
-        if max > 0 && count() >= max {
+        if max == 0 {
+            return Ok(());
+        }
+        let count: usize = self
+            .vhosts
+            .values()
+            .map(|contents| contents.exchanges.len())
+            .sum();
+        if count as u64 >= max {
             let exchange = Resource::exchange(&declare.vhost, &declare.name);
             return Err(Refusal::ExchangeLimit { exchange, max });
         }
@@ -200,6 +230,10 @@ impl Catalog {
     }
 
     /// Checks that one more virtual host fits within the cluster-wide limit `max`; 0: no limit.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::VhostLimit`] if the limit is reached.
     pub fn check_vhosts_max(&self, vhost: &str, max: u64) -> Result<(), Refusal> {
         if max > 0 && self.vhosts.len() as u64 >= max {
             let vhost = vhost.into();
@@ -210,6 +244,11 @@ impl Catalog {
 
     /// Returns the exchange if it exists and is equivalent; `None` if it would be new and the
     /// declaration is valid.
+    ///
+    /// # Errors
+    ///
+    /// Refuses an unknown type or vhost, a reserved or overlong name, invalid arguments, and a
+    /// declaration that differs from the existing exchange.
     pub fn check_exchange_declare(
         &self,
         declare: &DeclareExchange,
@@ -217,104 +256,160 @@ impl Catalog {
         let Ok(kind) = declare.kind.parse::<exchange::Kind>() else {
             return Err(Refusal::UnknownExchangeType(declare.kind.clone()));
         };
-        let space = self.space(&declare.vhost)?;
+        let contents = self.expect_contents(&declare.vhost)?;
         check_exchange_name(&declare.name)?;
-        if let Some(existing) = space.exchanges.get(&*declare.name) {
+        if let Some(existing) = contents.exchanges.get(&*declare.name) {
             check_exchange_declare(existing, declare)?;
             return Ok(Some(existing.clone()));
         }
-        if declare.name.starts_with("amq.") {
+
+        if declare.name.starts_with(RESERVED_PREFIX) {
             return Err(Refusal::ReservedExchangeName(declare.name.clone()));
         }
         arguments::validate_exchange(&declare.name, &declare.vhost, &declare.arguments)?;
         exchange::validate_arguments(kind, &declare.arguments)
             .map_err(|error| Refusal::InvalidExchange(error.0))?;
-        space.check_new_name(&declare.name).map(|()| None)
+        contents.check_new_name(&declare.name)?;
+        Ok(None)
     }
 
-    /// The exchange that would be deleted; `None` if there is none of that name.
+    /// Returns the exchange that would be deleted; `None` if there is none of that name.
+    ///
+    /// # Errors
+    ///
+    /// Refuses an unknown vhost, a reserved or overlong name, and with `if_unused` an exchange that
+    /// has bindings.
     pub fn check_exchange_delete(
         &self,
         delete: &DeleteExchange,
     ) -> Result<Option<Arc<Exchange>>, Refusal> {
-        let space = self.space(&delete.vhost)?;
+        let contents = self.expect_contents(&delete.vhost)?;
         check_exchange_name(&delete.name)?;
         let resource = || Resource::exchange(&delete.vhost, &delete.name);
-        if delete.name.starts_with("amq.") {
+        if delete.name.starts_with(RESERVED_PREFIX) {
             return Err(Refusal::SystemExchange(resource()));
         }
-        let Some(existing) = space.exchanges.get(&*delete.name) else {
+        let Some(existing) = contents.exchanges.get(&*delete.name) else {
             return Ok(None);
         };
-        if delete.if_unused && space.outgoing(&delete.name).next().is_some() {
+        if delete.if_unused && contents.outgoing(&delete.name).next().is_some() {
             return Err(Refusal::ExchangeInUse(resource()));
         }
         Ok(Some(existing.clone()))
     }
 
     /// Returns the binding if it exists; `None` if it would be new and is valid.
+    ///
+    /// # Errors
+    ///
+    /// Refuses if the vhost, the source or the destination does not exist, if the binding is
+    /// invalid for the source's type, or if the queue is exclusive to another session.
     pub fn check_bind(&self, bind: &Bind) -> Result<Option<Arc<Binding>>, Refusal> {
-        let space = self.space(&bind.vhost)?;
-        check_ends(bind)?;
-        let Some(source) = space.exchanges.get(&*bind.source) else {
-            return Err(Refusal::NoExchange(Resource::exchange(
-                &bind.vhost,
-                &bind.source,
-            )));
-        };
+        let contents = self.expect_contents(&bind.vhost)?;
+        check_binding_names(bind)?;
+        let source = self.expect_exchange(&bind.vhost, &bind.source)?;
         let queue = match &bind.destination {
-            Destination::Queue(name) => space.queues.get(&**name).map(Some),
-            Destination::Exchange(name) => space.exchanges.get(&**name).map(|_| None),
+            Destination::Queue(name) => Some(self.expect_queue(&bind.vhost, name)?),
+            Destination::Exchange(name) => {
+                self.expect_exchange(&bind.vhost, name)?;
+                None
+            }
         };
-        let Some(queue) = queue else {
-            return Err(Refusal::no_destination(&bind.vhost, &bind.destination));
-        };
-        let matching = source.kind.matching(&source.arguments.unpack());
+
+        let matching = source.matching();
         exchange::validate_binding(matching, &bind.routing_key, &bind.arguments)
             .map_err(|error| Refusal::InvalidBinding(error.0))?;
         if matching == exchange::Kind::LocalRandom {
-            let text = match queue.map(|queue| queue.kind) {
-                Some(Kind::Classic) => None,
-                Some(kind) => Some(format!(
-                    "Queue type {} not valid for this exchange type",
-                    kind.module()
-                )),
-                None => Some("Destination not found".to_owned()),
-            };
-            text.map_or(Ok(()), |text| Err(Refusal::InvalidBinding(text)))?;
+            check_local_random_destination(queue)?;
         }
         if let Some(queue) = queue {
             queue.check_access(bind.session)?;
         }
-        Ok(space.bindings.get(&bind_key(bind)).cloned())
+        Ok(contents.bindings.get(&binding_key(bind)).cloned())
     }
 
-    /// The binding that would be removed; `None` if it, its source or its destination does not
-    /// exist.
+    /// Returns the binding that would be removed; `None` if it, its source or its destination does
+    /// not exist.
+    ///
+    /// # Errors
+    ///
+    /// Refuses an unknown vhost, the default exchange, an overlong name or key, and a queue that is
+    /// exclusive to another session.
     pub fn check_unbind(&self, bind: &Bind) -> Result<Option<Arc<Binding>>, Refusal> {
-        let space = self.space(&bind.vhost)?;
-        check_ends(bind)?;
-        let Some(binding) = space.bindings.get(&bind_key(bind)) else {
+        let contents = self.expect_contents(&bind.vhost)?;
+        check_binding_names(bind)?;
+        let Some(binding) = contents.bindings.get(&binding_key(bind)) else {
             return Ok(None);
         };
         if let Destination::Queue(name) = &bind.destination
-            && let Some(queue) = space.queues.get(&**name)
+            && let Some(queue) = contents.queues.get(&**name)
         {
             queue.check_access(bind.session)?;
         }
         Ok(Some(binding.clone()))
     }
+
+    /// Checks that the vhost's migration record has this revision. Without a record, that is 0.
+    pub(super) fn check_revision(&self, vhost: &VhostName, revision: u64) -> Result<(), Refusal> {
+        let current = self
+            .migration(vhost)
+            .map_or(0, |migration| migration.revision);
+        if current != revision {
+            return Err(Refusal::MigrationChanged(vhost.clone()));
+        }
+        Ok(())
+    }
+
+    /// Refuses a change that the next copy of a vhost's definitions would undo, or that would leave
+    /// its source locked.
+    pub(super) fn check_not_migrating(&self, change: &Change) -> Result<(), Refusal> {
+        #[expect(
+            clippy::wildcard_enum_match_arm,
+            reason = "most changes are not about a vhost's contents"
+        )]
+        let vhost = match change {
+            Change::DeclareExchange(declare) => &declare.vhost,
+            Change::DeleteExchange(delete) => &delete.vhost,
+            Change::DeclareQueue(declare) | Change::AdoptQueue { declare, .. } => &declare.vhost,
+            Change::Bind(bind) | Change::Unbind(bind) => &bind.vhost,
+            Change::SetPolicy(set) => &set.vhost,
+            Change::SetParameter(parameter) => &parameter.vhost,
+            Change::ClearPolicy { vhost, .. } | Change::ClearParameter { vhost, .. } => vhost,
+            Change::DeleteVhost { name } if !self.stage(name).is_relayed() => name,
+            _ => return Ok(()),
+        };
+        if self.stage(vhost).has_moved() {
+            Ok(())
+        } else {
+            Err(Refusal::Migrating(vhost.clone()))
+        }
+    }
 }
 
-fn check_ends(bind: &Bind) -> Result<(), Refusal> {
+/// Checks that a local random exchange is bound to a classic queue. `queue` is `None` if the
+/// destination is an exchange.
+fn check_local_random_destination(queue: Option<&Arc<Queue>>) -> Result<(), Refusal> {
+    let Some(queue) = queue else {
+        return Err(Refusal::InvalidBinding("Destination not found".to_owned()));
+    };
+    if queue.kind != Kind::Classic {
+        let module = queue.kind.module();
+        let text = format!("Queue type {module} not valid for this exchange type");
+        return Err(Refusal::InvalidBinding(text));
+    }
+    Ok(())
+}
+
+/// Refuses a binding from or to the default exchange, or with a name or key that is too long.
+fn check_binding_names(bind: &Bind) -> Result<(), Refusal> {
     if let Destination::Exchange(name) = &bind.destination {
         check_exchange_name(name)?;
     }
     check_exchange_name(&bind.source)?;
-    check_len(&bind.routing_key)
+    check_name_len(&bind.routing_key)
 }
 
-pub(super) fn bind_key(bind: &Bind) -> BindingKey {
+fn binding_key(bind: &Bind) -> BindingKey {
     BindingKey::new(
         &bind.source,
         &bind.destination,

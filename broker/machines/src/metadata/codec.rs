@@ -10,40 +10,15 @@
 //! `#[serde(rename)]`, and a new field needs `#[serde(default)]`; `tests/format.rs` fails
 //! otherwise. Readers ignore fields that they do not know.
 
-use bytes::Bytes;
 use serde::Serialize;
 
-use super::change::{Change, Request};
-use super::refusal::Refusal;
-
-impl Change {
-    /// Encodes the command for an entry's payload, which may hold several commands in a row.
-    pub fn encode(&self, request: Request) -> Bytes {
-        let mut out = Vec::new();
-        put(&mut out, &request, b' ');
-        put(&mut out, self, b'\n');
-        out.into()
-    }
-}
-
-/// Decodes the commands of an entry. Each is a line with a request id and a change. Stops at a line
-/// without a valid request id: no broker wrote it, so the rest cannot be trusted either.
-pub(super) fn commands(payload: &[u8]) -> impl Iterator<Item = (Request, Result<Change, Refusal>)> {
-    lines(payload).map_while(|line| {
-        let (request, change) = line.split_at(line.iter().position(|byte| *byte == b' ')?);
-        let request: Request = serde_json::from_slice(request).ok()?;
-        let change = serde_json::from_slice::<Change>(change)
-            .map_err(|_| Refusal::Malformed("it does not decode"));
-        Some((request, change))
-    })
-}
-
 /// Appends `value` as JSON, which contains no line break, and then `separator`.
-pub(super) fn put(out: &mut Vec<u8>, value: &impl Serialize, separator: u8) {
+pub(super) fn append_json(out: &mut Vec<u8>, value: &impl Serialize, separator: u8) {
     serde_json::to_writer(&mut *out, value).expect("all maps in the metadata have strings as keys");
     out.push(separator);
 }
 
+/// The lines of an entry or of a snapshot's chunk, each with its line break.
 pub(super) fn lines(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     bytes.split_inclusive(|byte| *byte == b'\n')
 }
@@ -57,10 +32,20 @@ pub mod table {
 
     use warren_model::types::Table;
 
+    /// Writes a field table as base64, for `#[serde(with)]`.
+    ///
+    /// # Errors
+    ///
+    /// Passes on the serializer's errors.
     pub fn serialize<S: Serializer>(table: &Table, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&BASE64_STANDARD.encode(table.to_bytes()))
     }
 
+    /// Reads a field table from base64, for `#[serde(with)]`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the value is not a string, not base64, or not a valid field table.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Table, D::Error> {
         let text = String::deserialize(deserializer)?;
         let bytes = BASE64_STANDARD.decode(text).map_err(D::Error::custom)?;
@@ -91,9 +76,9 @@ pub(super) mod password {
         let Some((algorithm, text)) = Option::<(String, String)>::deserialize(deserializer)? else {
             return Ok(None);
         };
-        let hash = Algorithm::from_name(&algorithm)
-            .and_then(|algorithm| PasswordHash::from_base64(algorithm, &text));
-        hash.map(Some)
-            .ok_or_else(|| D::Error::custom("invalid password hash"))
+        let invalid = || D::Error::custom("invalid password hash");
+        let algorithm = Algorithm::from_name(&algorithm).ok_or_else(invalid)?;
+        let hash = PasswordHash::from_base64(algorithm, &text).ok_or_else(invalid)?;
+        Ok(Some(hash))
     }
 }

@@ -1,271 +1,280 @@
 //! Mutations of the [`Catalog`]. Each keeps the indexes consistent, emits effects and cascades to
 //! dependent objects.
+//!
+//! Nothing here refuses a change: the callers have checked it, or are restoring a snapshot. A
+//! mutation of an object that does not exist does nothing.
 
-use super::policy::Policies;
 use std::sync::Arc;
 
-use warren_model::exchange::{self, Target};
+use arc_swap::ArcSwap;
+use warren_model::exchange::{self, Matcher, Target};
 use warren_model::name::{ExchangeName, QueueName, UserName, VhostName};
 use warren_model::types::table::PackedTable;
 use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId};
 
-use super::arguments::{Arguments, Kind};
-use super::change::{Bind, Change, DeclareExchange, DeclareQueue, SetTopicPermission};
+use super::arguments::{self, Arguments, Kind};
+use super::catalog::{Catalog, VhostContents};
+use super::change::{Bind, Change, DeclareExchange, DeclareQueue};
+use super::effect::Effect;
 use super::filters::ChangeFilters;
+use super::memory;
 use super::objects::{
-    Binding, Destination, Exchange, NodeIncarnation, Placement, Purpose, Queue, User, Vhost,
+    Binding, Destination, Exchange, INBOX_SESSION, NodeIncarnation, PREDECLARED, Placement,
+    Purpose, Queue, TRACE_EXCHANGE, User, Vhost,
 };
-use super::permission::{Permission, TopicPermission};
-use super::policy::Policy;
-use super::view::{BindingKey, Catalog, VhostContents};
-use super::{Effect, memory};
+use super::permission::{Permission, SetTopicPermission, TopicPermission};
+use super::policy::{EffectivePolicies, Policies, Policy, PolicyKey};
 
-/// The predeclared exchanges of every vhost: name, type, internal.
-const PREDECLARED: [(&str, exchange::Kind, bool); 7] = [
-    ("", exchange::Kind::Direct, false),
-    ("amq.direct", exchange::Kind::Direct, false),
-    ("amq.fanout", exchange::Kind::Fanout, false),
-    ("amq.headers", exchange::Kind::Headers, false),
-    ("amq.match", exchange::Kind::Headers, false),
-    ("amq.rabbitmq.trace", exchange::Kind::Topic, true),
-    ("amq.topic", exchange::Kind::Topic, false),
-];
+/// The number of ids reserved for a command that creates a vhost: one for each predeclared
+/// exchange.
+pub(super) const VHOST_IDS: u64 = PREDECLARED.len() as u64;
 
-/// The type of an exchange that every vhost has.
-pub fn predeclared(name: &str) -> Option<exchange::Kind> {
-    let known = PREDECLARED.iter().find(|(own, ..)| *own == name);
-    known.map(|(_, kind, _)| *kind)
-}
-
-/// Write access to the catalog, for applying one change that has passed its checks.
+/// Write access to the catalog, for applying one command.
 pub(super) struct Edit<'a> {
     pub(super) catalog: &'a mut Catalog,
-    pub(super) out: &'a mut Vec<Effect>,
-    /// The id for the object that the command creates. Several objects get consecutive ids. Later
-    /// commands get greater ones.
+    pub(super) effects: &'a mut Vec<Effect>,
+    /// The command's id, which is also the id of the object that it creates. Several objects get
+    /// consecutive ids. Later commands get greater ones.
     pub(super) id: u64,
 }
 
-/// The number of ids reserved for a command that creates a vhost. Every other command uses one.
-pub(super) const VHOST_IDS: u64 = PREDECLARED.len() as u64;
-
 impl Edit<'_> {
-    fn routes_changed(&mut self) {
+    /// Raises the routing version, so that sessions drop the routes that they have cached.
+    fn invalidate_routes(&mut self) {
         self.catalog.routing_version = self.id;
     }
 
-    /// Says that the change has this one as a part.
-    pub(super) fn report(&mut self, part: Change) {
-        self.out.push(Effect::SettingChanged(Box::new(part)));
+    /// Reports a change of a setting that the command makes as one of its parts.
+    pub(super) fn report_setting(&mut self, part: Change) {
+        self.effects.push(Effect::SettingChanged(Box::new(part)));
     }
 
+    /// Adds a vhost with its predeclared exchanges, which take [`VHOST_IDS`] ids.
     pub(super) fn add_vhost(&mut self, vhost: Vhost) {
-        let name = vhost.name.clone();
-        let mut space = VhostContents::new(Arc::new(vhost));
-        for (id, (exchange, kind, internal)) in (self.id..).zip(PREDECLARED) {
-            let vhost = name.clone();
-            let name = exchange.into();
+        let vhost_name = vhost.name.clone();
+        let mut contents = VhostContents::new(Arc::new(vhost));
+
+        for (id, (name, kind)) in (self.id..).zip(PREDECLARED) {
             let declare = DeclareExchange {
-                vhost,
-                name,
+                vhost: vhost_name.clone(),
+                name: name.into(),
                 durable: true,
-                internal,
+                internal: name == TRACE_EXCHANGE,
                 ..DeclareExchange::default()
             };
-            let exchange = Arc::new(Exchange::new(id, kind, declare));
-            space
+            let exchange = Arc::new(new_exchange(id, kind, declare));
+            contents
                 .exchanges
                 .insert(exchange.name.clone(), exchange.clone());
-            self.out.push(Effect::ExchangeDeclared(exchange));
+            self.effects.push(Effect::ExchangeDeclared(exchange));
         }
-        self.catalog.vhosts.insert(name, space);
-        self.routes_changed();
+
+        let replaced = self.catalog.vhosts.insert(vhost_name, contents);
+        assert!(
+            replaced.is_none(),
+            "the caller has checked that the vhost is new"
+        );
+        self.invalidate_routes();
     }
 
+    /// Removes a vhost with everything in it, and the permissions for it.
     pub(super) fn remove_vhost(&mut self, name: &VhostName) {
-        let Some(space) = self.catalog.vhosts.remove(name) else {
+        let Some(contents) = self.catalog.vhosts.remove(name) else {
             return;
         };
-        self.out.push(Effect::BindingsDropped(
-            space.bindings.values().cloned().collect(),
-        ));
-        let hidden = space
-            .stores
-            .values()
-            .chain(&space.ended)
-            .filter_map(|group| self.catalog.groups.get(group).cloned());
-        for queue in space.queues.values().chain(&Vec::from_iter(hidden)) {
-            self.forget_queue(queue);
+
+        let bindings = contents.bindings.values().cloned().collect();
+        self.effects.push(Effect::BindingsDropped(bindings));
+
+        let hidden_groups = contents.stores.values().chain(&contents.ended);
+        let hidden_queues: Vec<_> = hidden_groups
+            .filter_map(|group| self.catalog.groups.get(group).cloned())
+            .collect();
+        for queue in contents.queues.values().chain(&hidden_queues) {
+            self.unregister_queue(queue);
         }
-        for exchange in space.exchanges.values() {
-            self.catalog
-                .transient_exchanges
-                .remove(&(name.clone(), exchange.name.clone()));
-            self.out.push(Effect::ExchangeDeleted(exchange.clone()));
-            self.remove_hidden_queue(exchange);
+        for exchange in contents.exchanges.values() {
+            self.unregister_exchange(exchange);
         }
+
         self.remove_permissions(|(_, vhost)| vhost == name);
-        for (vhost, component, name) in
-            remove_where(&mut self.catalog.parameters, |(vhost, _, _)| vhost == name)
-        {
-            self.report(Change::ClearParameter {
+        let parameters = remove_where(&mut self.catalog.parameters, |(vhost, _, _)| vhost == name);
+        for (vhost, component, parameter) in parameters {
+            self.report_setting(Change::ClearParameter {
                 vhost,
                 component,
-                name,
+                name: parameter,
             });
         }
-        for (operator, policy) in space.policies.keys().cloned() {
-            self.report(Change::ClearPolicy {
+        for policy in contents.policies.keys() {
+            self.report_setting(Change::ClearPolicy {
                 vhost: name.clone(),
-                name: policy,
-                operator,
+                name: policy.name.clone(),
+                operator: policy.is_operator,
             });
         }
-        self.out.push(Effect::VhostDeleted(name.clone()));
-        self.routes_changed();
+
+        self.effects.push(Effect::VhostDeleted(name.clone()));
+        self.invalidate_routes();
     }
 
-    /// Adds or replaces a policy, or removes it.
-    pub(super) fn put_policy(
-        &mut self,
-        vhost: &str,
-        operator: bool,
-        name: &str,
-        policy: Option<Policy>,
-    ) {
-        let Some(space) = self.catalog.vhosts.get_mut(vhost) else {
-            return;
-        };
-        let key = (operator, name.to_owned());
-        match policy {
-            Some(policy) => space.policies.insert(key, Arc::new(policy)),
-            None => space.policies.remove(&key),
-        };
-        self.apply_policies(vhost);
+    /// Adds or replaces a policy, and reapplies the vhost's policies.
+    pub(super) fn put_policy(&mut self, vhost: &str, policy: Policy) {
+        if let Some(contents) = self.catalog.vhosts.get_mut(vhost) {
+            contents.policies.insert(policy.key(), Arc::new(policy));
+            self.apply_policies(vhost);
+        }
     }
 
-    /// Reapplies a vhost's policies to all its queues, stores and exchanges.
+    /// Removes a policy, and reapplies the vhost's remaining policies.
+    pub(super) fn remove_policy(&mut self, vhost: &str, key: &PolicyKey) {
+        if let Some(contents) = self.catalog.vhosts.get_mut(vhost) {
+            contents.policies.remove(key);
+            self.apply_policies(vhost);
+        }
+    }
+
+    /// Reapplies the policies of an existing vhost to all its exchanges, stores and queues.
     fn apply_policies(&mut self, vhost: &str) {
-        let Some(space) = self.catalog.vhosts.get_mut(vhost) else {
-            return;
-        };
-        let queues = space
-            .queues
-            .values()
-            .filter(|queue| !queue.is_inbox())
-            .filter_map(|queue| {
-                let policies = space.policies_of_queue(queue.kind, &queue.name);
-                (!policies.is_same(&queue.policies)).then(|| (queue.clone(), policies))
-            });
-        let queues: Vec<_> = queues.collect();
-        let exchanges = space.exchanges.values().filter_map(|exchange| {
-            let policies = space.policies_of_exchange(&exchange.name);
-            (!policies.is_same(&exchange.policies)).then(|| exchange.with_policies(policies))
-        });
-        let exchanges: Vec<_> = exchanges.collect();
-        for exchange in exchanges {
-            space
+        self.apply_policies_to_exchanges(vhost);
+        self.apply_policies_to_stores(vhost);
+        self.apply_policies_to_queues(vhost);
+        // Cached routes still refer to the old queues and exchanges.
+        self.invalidate_routes();
+    }
+
+    fn apply_policies_to_exchanges(&mut self, vhost: &str) {
+        let contents = &mut self.catalog.vhosts[vhost];
+
+        let mut updated = Vec::new();
+        for exchange in contents.exchanges.values() {
+            let policies = contents.policies_of_exchange(&exchange.name);
+            if !policies.is_same(&exchange.policies) {
+                updated.push(exchange.with_policies(policies));
+            }
+        }
+
+        for exchange in updated {
+            contents
                 .exchanges
                 .insert(exchange.name.clone(), Arc::new(exchange));
         }
-        let policies = Policies::encode(space.policies.values());
-        for known in Vec::from_iter(
-            self.catalog
-                .stores(vhost)
-                .filter(|it| it.settings.policies != policies)
-                .cloned(),
-        ) {
+    }
+
+    /// Gives each store the vhost's policies in encoded form. A store matches them itself, against
+    /// the names of the queues that its parts stand for.
+    fn apply_policies_to_stores(&mut self, vhost: &str) {
+        let policies = Policies::encode(self.catalog.vhosts[vhost].policies.values());
+        let outdated: Vec<_> = self
+            .catalog
+            .stores(vhost)
+            .filter(|store| store.settings.policies != policies)
+            .cloned()
+            .collect();
+
+        for store in outdated {
             let settings = Arguments {
                 policies: policies.clone(),
-                ..known.settings.clone()
+                ..store.settings.clone()
             };
-            let store = self.replace_queue(Queue {
-                settings,
-                configured: self.id,
-                ..Queue::clone(&known)
-            });
-            self.out.push(Effect::QueueConfigured(store));
+            self.configure_queue(&store, settings);
         }
-        for (known, policies) in queues {
-            let settings = policies.settings(
-                known.kind,
-                &known.arguments.unpack(),
-                self.catalog.version(),
-            );
-            let is_other = settings != known.settings;
-            let queue = self.replace_queue(Queue {
-                policies,
-                may_have_dead_letters: known.may_have_dead_letters
-                    || settings.dead_letter_exchange.is_some(),
-                settings,
-                configured: if is_other { self.id } else { known.configured },
-                ..Queue::clone(&known)
-            });
-            if is_other {
-                self.out.push(Effect::QueueConfigured(queue));
+    }
+
+    fn apply_policies_to_queues(&mut self, vhost: &str) {
+        let contents = &self.catalog.vhosts[vhost];
+        let mut outdated = Vec::new();
+        for queue in contents.queues.values().filter(|queue| !queue.is_inbox()) {
+            let policies = contents.policies_of_queue(queue.kind, &queue.name);
+            if !policies.is_same(&queue.policies) {
+                outdated.push((queue.clone(), policies));
             }
         }
-        // Invalidate cached routes, which still refer to the old queues and exchanges.
-        self.routes_changed();
+
+        let version = self.catalog.version();
+        for (old, policies) in outdated {
+            let settings = policies.settings(old.kind, &old.arguments.unpack(), version);
+            let settings_changed = settings != old.settings;
+            let has_dead_letter_exchange = settings.dead_letter_exchange.is_some();
+
+            let queue = self.replace_queue(Queue {
+                policies,
+                settings,
+                configured: if settings_changed {
+                    self.id
+                } else {
+                    old.configured
+                },
+                may_have_dead_letters: old.may_have_dead_letters || has_dead_letter_exchange,
+                ..Queue::clone(&old)
+            });
+            if settings_changed {
+                self.effects.push(Effect::QueueConfigured(queue));
+            }
+        }
     }
 
     /// Sends the settings again to every queue that was reconfigured or whose settings differ from
     /// its arguments. A new format version can carry more settings, and builds differ in how they
     /// interpret policies.
     pub(super) fn reconfigure_queues(&mut self) {
-        for known in Vec::from_iter(
-            self.catalog
-                .groups
-                .values()
-                .filter(|queue| queue.is_listed())
-                .cloned(),
-        ) {
-            let arguments = known.arguments.unpack();
-            let settings = known
-                .policies
-                .settings(known.kind, &arguments, self.catalog.version());
-            if known.configured > 0 || settings != Arguments::read(known.kind, &arguments) {
-                let queue = self.replace_queue(Queue {
-                    settings,
-                    configured: self.id,
-                    ..Queue::clone(&known)
-                });
-                self.out.push(Effect::QueueConfigured(queue));
+        let version = self.catalog.version();
+        let queues: Vec<_> = self
+            .catalog
+            .all_queues()
+            .filter(|queue| queue.is_listed())
+            .cloned()
+            .collect();
+
+        for queue in queues {
+            let arguments = queue.arguments.unpack();
+            let settings = queue.policies.settings(queue.kind, &arguments, version);
+            if queue.configured > 0 || settings != Arguments::read(queue.kind, &arguments) {
+                self.configure_queue(&queue, settings);
             }
         }
-        // Invalidate cached routes: exchanges may read more of their arguments now.
-        self.routes_changed();
+
+        // Exchanges may read more of their arguments now.
+        self.invalidate_routes();
     }
 
-    /// Replaces a queue with its updated version.
+    /// Replaces a queue's settings, and tells its replicas.
+    fn configure_queue(&mut self, old: &Queue, settings: Arguments) {
+        let queue = self.replace_queue(Queue {
+            settings,
+            configured: self.id,
+            ..old.clone()
+        });
+        self.effects.push(Effect::QueueConfigured(queue));
+    }
+
+    /// Replaces a queue with its updated version. Emits no effect.
     pub(super) fn replace_queue(&mut self, queue: Queue) -> Arc<Queue> {
         let queue = Arc::new(queue);
-        if let Some(space) = self
-            .catalog
-            .vhosts
-            .get_mut(&*queue.vhost)
-            .filter(|_| !queue.is_hidden())
+        if !queue.is_hidden()
+            && let Some(contents) = self.catalog.vhosts.get_mut(&*queue.vhost)
         {
-            space.queues.insert(queue.name.clone(), queue.clone());
+            contents.queues.insert(queue.name.clone(), queue.clone());
         }
         self.catalog.put_group(queue.clone());
         queue
     }
 
+    /// Adds or replaces a user's permission for one topic exchange.
     pub(super) fn put_topic_permission(&mut self, set: SetTopicPermission) {
-        let SetTopicPermission {
-            user,
-            vhost,
-            exchange,
-            write,
-            read,
-        } = set;
-        let permission = TopicPermission::new(&user, &vhost, &write, &read);
-        let known = self.catalog.topics.entry((user, vhost)).or_default();
-        Arc::make_mut(known).0.insert(exchange, permission);
+        let permission = TopicPermission::new(&set.user, &set.vhost, &set.write, &set.read);
+        let permissions = self
+            .catalog
+            .topic_permissions
+            .entry((set.user, set.vhost))
+            .or_default();
+        Arc::make_mut(permissions)
+            .by_exchange
+            .insert(set.exchange, permission);
     }
 
+    /// Removes a user's topic permission for `exchange`, or with `None` all those in the vhost.
     pub(super) fn remove_topic_permission(
         &mut self,
         user: UserName,
@@ -273,35 +282,45 @@ impl Edit<'_> {
         exchange: Option<ExchangeName>,
     ) {
         let key = (user, vhost);
-        let Some(known) = self.catalog.topics.get_mut(&key) else {
+        let Some(permissions) = self.catalog.topic_permissions.get_mut(&key) else {
             return;
         };
-        match exchange {
-            Some(exchange) => drop(Arc::make_mut(known).0.remove(&exchange)),
-            None => Arc::make_mut(known).0.clear(),
+
+        let by_exchange = &mut Arc::make_mut(permissions).by_exchange;
+        if let Some(exchange) = exchange {
+            by_exchange.remove(&exchange);
+        } else {
+            by_exchange.clear();
         }
-        if known.0.is_empty() {
-            self.catalog.topics.remove(&key);
+
+        if by_exchange.is_empty() {
+            self.catalog.topic_permissions.remove(&key);
         }
     }
 
+    /// Adds or replaces a user.
     pub(super) fn put_user(&mut self, user: User) {
         self.catalog.users.insert(user.name.clone(), Arc::new(user));
     }
 
+    /// Removes a user with all its permissions.
     pub(super) fn remove_user(&mut self, name: &UserName) {
         self.catalog.users.remove(name);
         self.remove_permissions(|(user, _)| user == name);
-        self.out.push(Effect::UserDeleted(name.clone()));
+        self.effects.push(Effect::UserDeleted(name.clone()));
     }
 
-    /// Removes permissions, also those for topics.
-    fn remove_permissions(&mut self, is_gone: impl Fn(&(UserName, VhostName)) -> bool) {
-        for (user, vhost) in remove_where(&mut self.catalog.permissions, &is_gone) {
-            self.report(Change::ClearPermissions { user, vhost });
+    /// Removes the permissions and topic permissions of each user and vhost that `should_remove`
+    /// selects, and reports them as cleared.
+    fn remove_permissions(&mut self, should_remove: impl Fn(&(UserName, VhostName)) -> bool) {
+        let removed = remove_where(&mut self.catalog.permissions, &should_remove);
+        for (user, vhost) in removed {
+            self.report_setting(Change::ClearPermissions { user, vhost });
         }
-        for (user, vhost) in remove_where(&mut self.catalog.topics, &is_gone) {
-            self.report(Change::ClearTopicPermission {
+
+        let removed = remove_where(&mut self.catalog.topic_permissions, &should_remove);
+        for (user, vhost) in removed {
+            self.report_setting(Change::ClearTopicPermission {
                 user,
                 vhost,
                 exchange: None,
@@ -309,6 +328,7 @@ impl Edit<'_> {
         }
     }
 
+    /// Adds or replaces a user's permissions in a vhost.
     pub(super) fn put_permission(
         &mut self,
         user: UserName,
@@ -320,34 +340,41 @@ impl Edit<'_> {
             .insert((user, vhost), Arc::new(permission));
     }
 
-    /// Adds an exchange. The caller has checked that an exchange with a hidden queue has a
-    /// placement.
-    pub(super) fn add_exchange(&mut self, kind: exchange::Kind, declare: DeclareExchange) {
-        let vhost = declare.vhost.clone();
-        let name = declare.name.clone();
-        let delays = declare.delays.clone();
-        let Some(space) = self.catalog.vhosts.get_mut(&*vhost) else {
+    /// Adds an exchange, and its hidden queue if its type has one. The caller has checked that such
+    /// an exchange has a placement for that queue.
+    pub(super) fn add_exchange(&mut self, kind: exchange::Kind, mut declare: DeclareExchange) {
+        let Some(contents) = self.catalog.vhosts.get_mut(&*declare.vhost) else {
             return;
         };
-        let exchange = Exchange::new(self.id, kind, declare);
-        let policies = space.policies_of_exchange(&name);
-        let exchange = Arc::new(if policies.is_none() {
-            exchange
-        } else {
-            exchange.with_policies(policies)
-        });
-        space.memory += memory::of_exchange(&exchange);
-        space.exchanges.insert(name.clone(), exchange.clone());
+        let hidden_queue_placement = declare.delays.take();
+
+        let mut exchange = new_exchange(self.id, kind, declare);
+        let policies = contents.policies_of_exchange(&exchange.name);
+        if !policies.is_none() {
+            exchange = exchange.with_policies(policies);
+        }
+        let exchange = Arc::new(exchange);
+
+        contents.memory += memory::exchange_bytes(&exchange);
+        contents
+            .exchanges
+            .insert(exchange.name.clone(), exchange.clone());
         if !exchange.durable {
-            self.catalog.transient_exchanges.insert((vhost, name));
+            let key = (exchange.vhost.clone(), exchange.name.clone());
+            self.catalog.transient_exchanges.insert(key);
         }
-        self.out.push(Effect::ExchangeDeclared(exchange.clone()));
-        if let Some(placement) = delays.filter(|_| exchange.own_group().is_some()) {
-            self.add_hidden_queue(Queue::of_exchange(&exchange, placement));
+        self.effects
+            .push(Effect::ExchangeDeclared(exchange.clone()));
+
+        if kind.keeps_messages()
+            && let Some(placement) = hidden_queue_placement
+        {
+            self.add_hidden_queue(Queue::for_exchange(&exchange, placement));
         }
-        self.routes_changed();
+        self.invalidate_routes();
     }
 
+    /// Adds a protocol's store. `configured` becomes its [`Queue::configured`].
     pub(super) fn add_store(
         &mut self,
         vhost: VhostName,
@@ -355,74 +382,45 @@ impl Edit<'_> {
         placement: Placement,
         configured: u64,
     ) {
-        if let Some(space) = self.catalog.vhosts.get_mut(&*vhost) {
-            space.stores.insert(name.clone(), self.id);
-            let policies = Policies::encode(space.policies.values());
-            self.add_hidden_queue(Queue {
-                configured,
-                ..Queue::store(self.id, vhost, &name, placement, policies)
-            });
-        }
+        let Some(contents) = self.catalog.vhosts.get_mut(&*vhost) else {
+            return;
+        };
+        contents.stores.insert(name.clone(), self.id);
+
+        let policies = Policies::encode(contents.policies.values());
+        let store = Queue::for_store(self.id, vhost, &name, placement, policies);
+        self.add_hidden_queue(Queue {
+            configured,
+            ..store
+        });
     }
 
     fn add_hidden_queue(&mut self, queue: Queue) {
         let queue = Arc::new(queue);
         self.catalog.put_group(queue.clone());
-        self.out.push(Effect::QueueDeclared(queue));
+        self.effects.push(Effect::QueueDeclared(queue));
     }
 
-    /// Adds a queue. When a queue is restored, `configured` is its [`Queue::configured`].
+    /// Adds a queue, and returns it; `None` if its vhost does not exist. A queue that is restored
+    /// or adopted is given its [`Queue::configured`] in `configured`.
     pub(super) fn add_queue(
         &mut self,
         declare: DeclareQueue,
         configured: Option<u64>,
     ) -> Option<Arc<Queue>> {
-        let kind = Kind::of(&declare.arguments);
-        let is_inbox = declare.exclusive_owner.is_some_and(|owner| owner.id == 0);
-        let (policies, settings) = if is_inbox {
-            Default::default()
-        } else {
-            let policies = self
-                .catalog
-                .policies_of_queue(&declare.vhost, kind, &declare.name);
-            let settings = policies.settings(kind, &declare.arguments, self.catalog.version());
-            (policies, settings)
-        };
-        let is_declared = is_inbox || settings == Arguments::read(kind, &declare.arguments);
-        let configured = configured.unwrap_or(if is_declared { 0 } else { self.id });
-        let DeclareQueue {
-            vhost,
-            name,
-            durable,
-            auto_delete,
-            exclusive_owner,
-            arguments,
-            placement,
-        } = declare;
-        let queue = Arc::new(Queue {
-            group: self.id,
-            vhost,
-            name,
-            kind,
-            durable: durable && exclusive_owner.is_none(),
-            declared_durable: durable,
-            auto_delete,
-            exclusive_owner,
-            arguments: PackedTable::from(&arguments),
-            policies,
-            may_have_dead_letters: settings.dead_letter_exchange.is_some(),
-            settings,
-            configured,
-            placement,
-            purpose: Purpose::Clients,
-            skipped_entries: Vec::new(),
-        });
-        let space = self.catalog.vhosts.get_mut(&*queue.vhost)?;
-        space.memory += memory::of_queue(&queue);
-        space.queues.insert(queue.name.clone(), queue.clone());
-        if queue.is_inbox() {
-            space.inboxes.insert(queue.name.clone());
+        let mut queue = self.new_queue(declare);
+        if let Some(configured) = configured {
+            queue.configured = configured;
         }
+        let queue = Arc::new(queue);
+
+        let contents = self.catalog.vhosts.get_mut(&*queue.vhost)?;
+        contents.memory += memory::queue_bytes(&queue);
+        contents.queues.insert(queue.name.clone(), queue.clone());
+        if queue.is_inbox() {
+            contents.inboxes.insert(queue.name.clone());
+        }
+
         self.catalog.put_group(queue.clone());
         if let Some(owner) = queue.exclusive_owner {
             self.catalog.exclusive.insert((owner, queue.group));
@@ -430,105 +428,156 @@ impl Edit<'_> {
         if let Some(home) = queue.home() {
             self.catalog.transient.insert((home, queue.group));
         }
-        self.out.push(Effect::QueueDeclared(queue.clone()));
-        self.routes_changed();
+
+        self.effects.push(Effect::QueueDeclared(queue.clone()));
+        self.invalidate_routes();
         Some(queue)
     }
 
-    /// Sets the log entries that the queue's replicas must skip instead of applying.
-    pub(super) fn skip_entries(&mut self, known: &Queue, skipped_entries: Vec<u64>) {
-        let queue = self.replace_queue(Queue {
-            skipped_entries,
-            ..Queue::clone(known)
-        });
-        self.out.push(Effect::QueueConfigured(queue));
+    /// The queue that `declare` describes, with the policies that apply to it.
+    fn new_queue(&self, declare: DeclareQueue) -> Queue {
+        let kind = Kind::of(&declare.arguments);
+        let is_inbox = declare
+            .exclusive_owner
+            .is_some_and(|owner| owner.id == INBOX_SESSION);
+
+        // Neither policies nor arguments apply to an inbox.
+        let mut policies = EffectivePolicies::default();
+        let mut settings = Arguments::default();
+        let mut configured = 0;
+        if !is_inbox {
+            policies = self
+                .catalog
+                .policies_of_queue(&declare.vhost, kind, &declare.name);
+            settings = policies.settings(kind, &declare.arguments, self.catalog.version());
+            // The queue's machine begins with its arguments alone, and must be sent anything more.
+            if settings != Arguments::read(kind, &declare.arguments) {
+                configured = self.id;
+            }
+        }
+
+        Queue {
+            group: self.id,
+            vhost: declare.vhost,
+            name: declare.name,
+            kind,
+            durable: declare.durable && declare.exclusive_owner.is_none(),
+            declared_durable: declare.durable,
+            auto_delete: declare.auto_delete,
+            exclusive_owner: declare.exclusive_owner,
+            arguments: PackedTable::from(&declare.arguments),
+            policies,
+            may_have_dead_letters: settings.dead_letter_exchange.is_some(),
+            settings,
+            configured,
+            placement: declare.placement,
+            purpose: Purpose::Clients,
+            skipped_entries: Vec::new(),
+        }
     }
 
-    pub(super) fn place_queue(&mut self, group: GroupId, placement: Placement) {
-        let Some(known) = self.catalog.groups.get(&group).cloned() else {
+    /// Sets the log entries that the queue's replicas must skip instead of applying.
+    pub(super) fn set_skipped_entries(&mut self, old: &Queue, skipped_entries: Vec<u64>) {
+        let queue = self.replace_queue(Queue {
+            skipped_entries,
+            ..old.clone()
+        });
+        self.effects.push(Effect::QueueConfigured(queue));
+    }
+
+    /// Replaces a queue's placement.
+    pub(super) fn set_placement(&mut self, group: GroupId, placement: Placement) {
+        let Some(old) = self.catalog.groups.get(&group).cloned() else {
             return;
         };
         let queue = self.replace_queue(Queue {
             placement,
-            ..Queue::clone(&known)
+            ..Queue::clone(&old)
         });
-        self.out.push(Effect::QueuePlaced(queue));
-        // Invalidate cached routes, which hold the old placement.
-        self.routes_changed();
+        self.effects.push(Effect::QueuePlaced(queue));
+        // Cached routes hold the old placement.
+        self.invalidate_routes();
     }
 
-    /// Deletes a queue as clients see it. If it may have dead letters, its group stays until its
-    /// leader asks for its removal.
+    /// Deletes a queue as clients see it. If it may have dead letters, it stays as an ended queue
+    /// until its leader asks for its removal.
     pub(super) fn end_queue(&mut self, group: GroupId) {
-        let known = self
-            .catalog
-            .groups
-            .get(&group)
-            .filter(|queue| queue.may_have_dead_letters && !queue.is_lost());
-        let Some(known) = known.cloned() else {
-            return self.remove_queue(group);
-        };
-        let Some(space) = self
-            .catalog
-            .vhosts
-            .get_mut(&*known.vhost)
-            .filter(|_| !known.is_hidden())
-        else {
+        let Some(queue) = self.catalog.groups.get(&group).cloned() else {
             return;
         };
-        space.ended.insert(group);
-        known
-            .exclusive_owner
-            .map(|owner| self.catalog.exclusive.remove(&(owner, group)));
+        if !queue.may_have_dead_letters || queue.is_lost() {
+            self.remove_queue(group);
+            return;
+        }
+        if queue.is_hidden() {
+            return;
+        }
+        let Some(contents) = self.catalog.vhosts.get_mut(&*queue.vhost) else {
+            return;
+        };
+
+        contents.ended.insert(group);
+        if let Some(owner) = queue.exclusive_owner {
+            self.catalog.exclusive.remove(&(owner, group));
+        }
+
         let ended = self.replace_queue(Queue {
             purpose: Purpose::Ended,
-            policies: Default::default(),
-            settings: Arguments::read(known.kind, &known.arguments.unpack()),
-            ..Queue::clone(&known)
+            policies: EffectivePolicies::default(),
+            settings: Arguments::read(queue.kind, &queue.arguments.unpack()),
+            ..Queue::clone(&queue)
         });
-        self.out.push(Effect::QueueConfigured(ended));
-        self.release_name(&known);
+        self.effects.push(Effect::QueueConfigured(ended));
+        self.release_name(&queue);
     }
 
+    /// Removes a queue at once, with any dead letters that it holds.
     pub(super) fn remove_queue(&mut self, group: GroupId) {
         let Some(queue) = self.catalog.groups.get(&group).cloned() else {
             return;
         };
-        let Some(space) = self.catalog.vhosts.get_mut(&*queue.vhost) else {
+        let Some(contents) = self.catalog.vhosts.get_mut(&*queue.vhost) else {
             return;
         };
-        if queue.purpose == Purpose::Store && space.stores.remove(&queue.name).is_some() {
-            return self.forget_queue(&queue);
-        }
-        // An exchange's hidden queue is only deleted with its exchange.
-        if queue.is_hidden() && space.ended.remove(&group).is_none() {
-            return;
-        }
-        space.memory -= memory::of_queue(&queue);
-        self.forget_queue(&queue);
-        if !queue.is_ended() {
-            self.release_name(&queue);
+
+        match queue.purpose {
+            Purpose::Clients => {
+                contents.memory -= memory::queue_bytes(&queue);
+                self.unregister_queue(&queue);
+                self.release_name(&queue);
+            }
+            // The name was released when the queue ended, and another queue may have it now.
+            Purpose::Ended => {
+                contents.ended.remove(&group);
+                contents.memory -= memory::queue_bytes(&queue);
+                self.unregister_queue(&queue);
+            }
+            Purpose::Store => {
+                contents.stores.remove(&queue.name);
+                self.unregister_queue(&queue);
+            }
+            // An exchange's hidden queue is only deleted with its exchange.
+            Purpose::Delays | Purpose::History => {}
         }
     }
 
-    /// Removes a queue's name and its bindings.
+    /// Frees a queue's name in its vhost, and removes the bindings to that name.
     fn release_name(&mut self, queue: &Queue) {
-        if let Some(space) = self.catalog.vhosts.get_mut(&*queue.vhost) {
-            space.queues.remove(&*queue.name);
-            space.inboxes.remove(&*queue.name);
+        if let Some(contents) = self.catalog.vhosts.get_mut(&*queue.vhost) {
+            contents.queues.remove(&*queue.name);
+            contents.inboxes.remove(&*queue.name);
         }
-        self.routes_changed();
+        self.invalidate_routes();
+
+        let destination = Destination::Queue(queue.name.clone());
         let mut unused = Vec::new();
-        self.remove_incoming(
-            &queue.vhost,
-            &Destination::Queue(queue.name.clone()),
-            &mut unused,
-        );
-        self.remove_unused(unused);
+        self.remove_bindings_to(&queue.vhost, &destination, &mut unused);
+        self.remove_unused_exchanges(unused);
     }
 
-    /// Removes a queue from every index but its vhost's.
-    fn forget_queue(&mut self, queue: &Arc<Queue>) {
+    /// Removes a queue from the cluster-wide indexes, and reports its deletion. The caller removes
+    /// it from its vhost.
+    fn unregister_queue(&mut self, queue: &Arc<Queue>) {
         self.catalog.remove_group(queue.group);
         self.catalog.filters.remove(&queue.group);
         if let Some(owner) = queue.exclusive_owner {
@@ -537,158 +586,159 @@ impl Edit<'_> {
         if let Some(home) = queue.home() {
             self.catalog.transient.remove(&(home, queue.group));
         }
-        self.out.push(Effect::QueueDeleted(queue.clone()));
+        self.effects.push(Effect::QueueDeleted(queue.clone()));
     }
 
-    /// Removes the hidden queue of a deleted exchange.
-    fn remove_hidden_queue(&mut self, exchange: &Exchange) {
-        let group = exchange.own_group();
-        if let Some(queue) = group.and_then(|group| self.catalog.groups.get(&group).cloned()) {
-            self.forget_queue(&queue);
+    /// Removes an exchange from the cluster-wide indexes, reports its deletion, and removes its
+    /// hidden queue. The caller removes the exchange from its vhost.
+    fn unregister_exchange(&mut self, exchange: &Arc<Exchange>) {
+        let key = (exchange.vhost.clone(), exchange.name.clone());
+        self.catalog.transient_exchanges.remove(&key);
+        self.effects.push(Effect::ExchangeDeleted(exchange.clone()));
+
+        if let Some(group) = exchange.hidden_queue_group()
+            && let Some(queue) = self.catalog.groups.get(&group).cloned()
+        {
+            self.unregister_queue(&queue);
         }
     }
 
+    /// Removes an exchange with its bindings, and the auto-delete exchanges that this leaves
+    /// unused.
     pub(super) fn remove_exchange(&mut self, exchange: &Arc<Exchange>) {
         let mut unused = Vec::new();
         self.remove_one_exchange(exchange, &mut unused);
-        self.remove_unused(unused);
+        self.remove_unused_exchanges(unused);
     }
 
+    /// Adds a binding. `number` becomes its [`Binding::number`] if its source is a consistent hash
+    /// exchange.
     pub(super) fn add_binding(&mut self, bind: Bind, number: u64) {
-        let Bind {
-            vhost,
-            source,
-            destination,
-            routing_key,
-            arguments,
-            session: _,
-        } = bind;
-        let Some(space) = self.catalog.vhosts.get_mut(&*vhost) else {
+        let Some(contents) = self.catalog.vhosts.get_mut(&*bind.vhost) else {
             return;
         };
-        let Some(exchange) = space.exchanges.get(&*source).cloned() else {
+        let Some(exchange) = contents.exchanges.get(&*bind.source).cloned() else {
             return;
         };
-        let target = match &destination {
-            Destination::Queue(name) => match space.queues.get(&**name) {
+        let target = match &bind.destination {
+            Destination::Queue(name) => match contents.queues.get(&**name) {
                 Some(queue) => Target::Queue(queue.group),
                 None => return,
             },
             Destination::Exchange(name) => Target::Exchange(name.clone()),
         };
+
+        let is_numbered = exchange.matching() == exchange::Kind::ConsistentHash;
         let binding = Arc::new(Binding {
-            memory: memory::of_binding(&exchange, &routing_key, &arguments),
-            number: if exchange.matching() == exchange::Kind::ConsistentHash {
-                number
-            } else {
-                0
-            },
-            vhost,
-            source,
-            destination,
+            memory: memory::binding_bytes(&exchange, &bind.routing_key, &bind.arguments),
+            number: if is_numbered { number } else { 0 },
+            vhost: bind.vhost,
+            source: bind.source,
+            destination: bind.destination,
             target,
-            routing_key,
-            arguments: PackedTable::from(&arguments),
+            routing_key: bind.routing_key,
+            arguments: PackedTable::from(&bind.arguments),
         });
-        space.insert_binding(binding.clone());
-        self.out.push(Effect::Bound { exchange, binding });
-        self.routes_changed();
+
+        contents.insert_binding(binding.clone());
+        self.effects.push(Effect::Bound { exchange, binding });
+        self.invalidate_routes();
     }
 
+    /// Adds and removes filters of an inbox or a store.
     pub(super) fn change_filters(&mut self, change: ChangeFilters) {
-        if self.catalog.groups.contains_key(&change.group) {
-            self.catalog
-                .filters
-                .entry(change.group)
-                .or_default()
-                .apply(change);
-            self.routes_changed();
+        if !self.catalog.groups.contains_key(&change.group) {
+            return;
         }
+        let filters = self.catalog.filters.entry(change.group).or_default();
+        filters.apply(change);
+        self.invalidate_routes();
     }
 
+    /// Removes a binding, and the auto-delete exchanges that this leaves unused.
     pub(super) fn remove_binding(&mut self, binding: &Arc<Binding>) {
         let mut unused = Vec::new();
         self.remove_one_binding(binding, &mut unused);
-        self.remove_unused(unused);
+        self.remove_unused_exchanges(unused);
     }
 
     /// Removes a binding. If it was the last one of an auto-delete exchange, adds the exchange to
     /// `unused`.
     fn remove_one_binding(&mut self, binding: &Arc<Binding>, unused: &mut Vec<Arc<Exchange>>) {
-        let Some(space) = self.catalog.vhosts.get_mut(&*binding.vhost) else {
+        let Some(contents) = self.catalog.vhosts.get_mut(&*binding.vhost) else {
             return;
         };
-        space.remove_binding(binding);
-        if let Some(exchange) = space.exchanges.get(&*binding.source) {
-            if exchange.auto_delete && space.outgoing(&binding.source).next().is_none() {
+        contents.remove_binding(binding);
+
+        if let Some(exchange) = contents.exchanges.get(&*binding.source) {
+            if exchange.auto_delete && contents.outgoing(&binding.source).next().is_none() {
                 unused.push(exchange.clone());
             }
-            self.out.push(Effect::Unbound {
+            self.effects.push(Effect::Unbound {
                 exchange: exchange.clone(),
                 binding: binding.clone(),
             });
         }
-        self.routes_changed();
+        self.invalidate_routes();
     }
 
-    fn remove_incoming(
+    /// Removes all bindings to `destination`. Adds the auto-delete exchanges that lose their last
+    /// binding to `unused`.
+    fn remove_bindings_to(
         &mut self,
         vhost: &VhostName,
         destination: &Destination,
         unused: &mut Vec<Arc<Exchange>>,
     ) {
-        let Some(space) = self.catalog.vhosts.get(&**vhost) else {
-            return;
-        };
-        let incoming: Vec<_> = space.incoming(destination).cloned().collect();
-        for binding in incoming {
+        let bindings: Vec<_> = self
+            .catalog
+            .bindings_to(vhost, destination)
+            .cloned()
+            .collect();
+        for binding in bindings {
             self.remove_one_binding(&binding, unused);
         }
     }
 
+    /// Removes an exchange with the bindings from it and to it. Adds the auto-delete exchanges that
+    /// lose their last binding to `unused`.
     fn remove_one_exchange(&mut self, exchange: &Arc<Exchange>, unused: &mut Vec<Arc<Exchange>>) {
-        let Some(space) = self.catalog.vhosts.get_mut(&*exchange.vhost) else {
+        let Some(contents) = self.catalog.vhosts.get_mut(&*exchange.vhost) else {
             return;
         };
         // This function is called twice for an exchange that is bound to itself. The second call
         // does nothing.
-        if space
-            .exchanges
-            .get(&*exchange.name)
-            .is_none_or(|own| own.id != exchange.id)
-        {
+        let current = contents.exchanges.get(&*exchange.name);
+        if current.is_none_or(|current| current.id != exchange.id) {
             return;
         }
-        space.exchanges.remove(&*exchange.name);
-        space.memory -= memory::of_exchange(exchange);
+        contents.exchanges.remove(&*exchange.name);
+        contents.memory -= memory::exchange_bytes(exchange);
+
         // The exchange's outgoing bindings are removed without an `Unbound` effect for each.
-        let outgoing: Vec<_> = space.outgoing(&exchange.name).cloned().collect();
-        outgoing
-            .iter()
-            .for_each(|binding| space.remove_binding(binding));
-        self.out.push(Effect::BindingsDropped(outgoing));
-        self.catalog
-            .transient_exchanges
-            .remove(&(exchange.vhost.clone(), exchange.name.clone()));
-        self.out.push(Effect::ExchangeDeleted(exchange.clone()));
-        self.remove_hidden_queue(exchange);
-        self.routes_changed();
-        self.remove_incoming(
-            &exchange.vhost,
-            &Destination::Exchange(exchange.name.clone()),
-            unused,
-        );
+        let outgoing: Vec<_> = contents.outgoing(&exchange.name).cloned().collect();
+        for binding in &outgoing {
+            contents.remove_binding(binding);
+        }
+        self.effects.push(Effect::BindingsDropped(outgoing));
+
+        self.unregister_exchange(exchange);
+        self.invalidate_routes();
+
+        let destination = Destination::Exchange(exchange.name.clone());
+        self.remove_bindings_to(&exchange.vhost, &destination, unused);
     }
 
     /// Removes auto-delete exchanges that lost their last binding, which may cascade. It loops
     /// instead of recursing, because clients control the length of the chain.
-    fn remove_unused(&mut self, mut unused: Vec<Arc<Exchange>>) {
+    fn remove_unused_exchanges(&mut self, mut unused: Vec<Arc<Exchange>>) {
         while let Some(exchange) = unused.pop() {
             self.remove_one_exchange(&exchange, &mut unused);
         }
     }
 
-    pub(super) fn remove_exclusive(&mut self, session: SessionId) {
+    /// Deletes the exclusive queues of a session that has ended.
+    pub(super) fn end_exclusive_queues(&mut self, session: SessionId) {
         let groups: Vec<_> = self
             .catalog
             .exclusive_queues(session)
@@ -700,19 +750,18 @@ impl Edit<'_> {
     }
 
     /// Removes the transient queues of `node`'s incarnations up to `incarnation`, inclusive.
-    pub(super) fn remove_transient(&mut self, node: NodeId, incarnation: u64) {
-        let first = (
-            NodeIncarnation {
-                node,
-                incarnation: 0,
-            },
-            GroupId::MIN,
-        );
-        let last = (NodeIncarnation { node, incarnation }, GroupId::MAX);
+    pub(super) fn remove_transient_queues(&mut self, node: NodeId, incarnation: u64) {
+        let first_home = NodeIncarnation {
+            node,
+            incarnation: 0,
+        };
+        let last_home = NodeIncarnation { node, incarnation };
+        let keys = (first_home, GroupId::MIN)..=(last_home, GroupId::MAX);
+
         let groups: Vec<_> = self
             .catalog
             .transient
-            .range(first..=last)
+            .range(keys)
             .map(|(_, group)| *group)
             .collect();
         for group in groups {
@@ -723,59 +772,54 @@ impl Edit<'_> {
     /// Removes the transient exchanges that may predate a full cluster restart: those for which no
     /// live node knows that the cluster has been up ever since their declaration.
     pub(super) fn remove_orphaned_exchanges(&mut self) {
-        let alive_since = self
+        let live_nodes = self.catalog.nodes.values().filter(|node| node.live);
+        let up_since = live_nodes.map(|node| node.since).min();
+
+        let orphans: Vec<_> = self
             .catalog
-            .nodes
-            .values()
-            .filter(|node| node.live)
-            .map(|node| node.since)
-            .min();
-        let orphaned =
-            |exchange: &Arc<Exchange>| alive_since.is_none_or(|since| since > exchange.id);
-        let names = self.catalog.transient_exchanges.iter();
-        let exchanges =
-            names.filter_map(|(vhost, name)| self.catalog.exchange(vhost, name).cloned());
-        let gone: Vec<_> = exchanges.filter(orphaned).collect();
-        for exchange in gone {
+            .transient_exchanges
+            .iter()
+            .filter_map(|(vhost, name)| self.catalog.exchange(vhost, name))
+            .filter(|exchange| up_since.is_none_or(|since| exchange.id < since))
+            .cloned()
+            .collect();
+        for exchange in orphans {
             self.remove_exchange(&exchange);
         }
     }
 }
 
-/// Returns the keys that it has removed.
-fn remove_where<K: Clone + Ord, V: Clone>(
-    map: &mut imbl::OrdMap<K, V>,
-    is_gone: impl Fn(&K) -> bool,
-) -> Vec<K> {
-    let gone: Vec<K> = map.keys().filter(|key| is_gone(key)).cloned().collect();
-    for key in &gone {
-        map.remove(key);
+/// The exchange that `declare` describes, without policies and without routes.
+fn new_exchange(id: u64, kind: exchange::Kind, declare: DeclareExchange) -> Exchange {
+    let table = &declare.arguments;
+    Exchange {
+        id,
+        vhost: declare.vhost,
+        name: declare.name,
+        kind,
+        durable: declare.durable,
+        auto_delete: declare.auto_delete,
+        internal: declare.internal,
+        arguments: PackedTable::from(table),
+        policies: EffectivePolicies::default(),
+        alternate: arguments::alternate_exchange(table),
+        key_cache: kind.key_cache(table).map(Box::new),
+        routes: Arc::new(ArcSwap::from_pointee(Matcher::new(kind, table))),
     }
-    gone
 }
 
-impl VhostContents {
-    pub(super) fn new(vhost: Arc<Vhost>) -> Self {
-        Self {
-            vhost,
-            ..Self::default()
-        }
+/// Removes the entries whose keys `should_remove` selects, and returns those keys.
+fn remove_where<K: Clone + Ord, V: Clone>(
+    map: &mut imbl::OrdMap<K, V>,
+    should_remove: impl Fn(&K) -> bool,
+) -> Vec<K> {
+    let keys: Vec<K> = map
+        .keys()
+        .filter(|key| should_remove(key))
+        .cloned()
+        .collect();
+    for key in &keys {
+        map.remove(key);
     }
-
-    pub(super) fn insert_binding(&mut self, binding: Arc<Binding>) {
-        let key = BindingKey::of(&binding);
-        self.incoming
-            .insert((binding.destination.clone(), key.clone()), binding.clone());
-        self.memory += binding.memory;
-        self.bindings.insert(key, binding);
-    }
-
-    fn remove_binding(&mut self, binding: &Binding) {
-        let key = BindingKey::of(binding);
-        self.memory -= self
-            .bindings
-            .remove(&key)
-            .map_or(0, |removed| removed.memory);
-        self.incoming.remove(&(binding.destination.clone(), key));
-    }
+    keys
 }

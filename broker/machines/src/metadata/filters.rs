@@ -13,107 +13,150 @@ use warren_model::exchange::patterns::{self, SEARCH_STEPS};
 use warren_model::name::{ExchangeName, RoutingKey};
 use warren_proto::GroupId;
 
-/// A search gives up after this many prefixes, and the queue gets the message. No key of eight
-/// words needs so many.
+/// A search gives up after this many prefixes, and the queue gets the message. No routing key of up
+/// to eight words needs so many.
 const PREFIXES_MAX: usize = 1 << 10;
 
 /// Adds filters to an inbox or a store, and removes others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeFilters {
+    /// The group of the inbox or store.
     pub group: GroupId,
-    /// The queue numbers its changes. One that arrives after a later one is ignored.
+    /// The change's sequence number, which the queue assigns. A change that arrives after a later
+    /// one is ignored.
     pub number: u64,
     /// For a store: the exchange whose messages the filters are for.
     pub exchange: Option<ExchangeName>,
+    /// The filters to add.
     pub added: Vec<RoutingKey>,
+    /// The filters to remove, after the additions.
     pub removed: Vec<RoutingKey>,
 }
 
 impl ChangeFilters {
-    /// The most keys of a change. So many fit into a snapshot's chunk, even if JSON escapes each of
-    /// their bytes.
+    /// The maximum number of keys in one change. They fit into a snapshot's chunk even if JSON
+    /// escapes each of their bytes.
     pub const KEYS_MAX: usize = 512;
 }
 
-/// What the changes of one queue have left.
+/// The current filters of one inbox or store.
 #[derive(Clone, Default)]
 pub struct Filters {
-    /// That of the latest change.
+    /// The sequence number of the latest change that was applied.
     pub number: u64,
+    /// For a store: the exchange whose messages the filters are for.
     pub(super) exchange: Option<ExchangeName>,
+    /// The filters, which are topic patterns.
     pub keys: OrdSet<RoutingKey>,
 }
 
 impl Filters {
+    /// Applies a change, unless a later one was applied already.
     pub(super) fn apply(&mut self, change: ChangeFilters) {
-        if change.number >= self.number {
-            self.number = change.number;
-            self.exchange = change.exchange;
-            self.keys.extend(change.added);
-            change
-                .removed
-                .iter()
-                .for_each(|key| drop(self.keys.remove(key)));
+        if change.number < self.number {
+            return;
+        }
+
+        self.number = change.number;
+        self.exchange = change.exchange;
+        self.keys.extend(change.added);
+        for key in &change.removed {
+            self.keys.remove(key);
         }
     }
 
-    /// The changes that restore these filters. There is at least one, for the number.
+    /// The changes that restore these filters. There is at least one, which carries the number.
     pub(super) fn to_changes(&self, group: GroupId) -> impl Iterator<Item = ChangeFilters> {
+        let change_count = self.keys.len() / ChangeFilters::KEYS_MAX + 1;
         let mut keys = self.keys.iter().cloned();
-        (0..=self.keys.len() / ChangeFilters::KEYS_MAX).map(move |_| {
-            let added = keys.by_ref().take(ChangeFilters::KEYS_MAX).collect();
-            ChangeFilters {
-                group,
-                number: self.number,
-                exchange: self.exchange.clone(),
-                added,
-                removed: Vec::new(),
-            }
+        (0..change_count).map(move |_| ChangeFilters {
+            group,
+            number: self.number,
+            exchange: self.exchange.clone(),
+            added: keys.by_ref().take(ChangeFilters::KEYS_MAX).collect(),
+            removed: Vec::new(),
         })
     }
 
-    /// Whether the routing key matches a filter.
-    pub(super) fn matches(&self, key: &str, work: &Work) -> bool {
-        let mut prefixes = 0;
-        let is_found = self.search(&mut String::new(), (key, Some(key)), &mut prefixes);
-        work.take(SEARCH_STEPS * prefixes);
+    /// Whether the routing key matches a filter. Charges the cost of the search to `work`.
+    pub(super) fn matches(&self, routing_key: &str, work: &Work) -> bool {
+        let mut search = Search {
+            filters: &self.keys,
+            routing_key,
+            prefix: String::new(),
+            prefixes_visited: 0,
+        };
+        let is_found = search.has_match_below_prefix(Some(routing_key));
+        work.take(SEARCH_STEPS * search.prefixes_visited);
         is_found
     }
+}
 
-    /// Searches the sorted filters as a trie. `prefix` is empty or ends with a dot; `rest` has the
-    /// key's remaining words.
-    fn search(
-        &self,
-        prefix: &mut String,
-        (key, rest): (&str, Option<&str>),
-        prefixes: &mut usize,
-    ) -> bool {
-        *prefixes += 1;
-        let following = self
-            .keys
-            .range::<_, str>((Bound::Included(prefix.as_str()), Bound::Unbounded));
-        let mut below = following.take_while(|filter| filter.starts_with(prefix.as_str()));
-        let Some(first) = below.next() else {
+/// A depth-first search for a filter that matches a routing key. It walks the sorted filters as if
+/// they were a trie of words.
+struct Search<'a> {
+    filters: &'a OrdSet<RoutingKey>,
+    routing_key: &'a str,
+    /// The trie node that is being visited: empty, or words that each end with a dot.
+    prefix: String,
+    prefixes_visited: usize,
+}
+
+impl Search<'_> {
+    /// Whether a filter that begins with the current prefix matches. `unmatched` has the words of
+    /// the routing key that the prefix has not matched; `None` if there are no more.
+    fn has_match_below_prefix(&mut self, unmatched: Option<&str>) -> bool {
+        self.prefixes_visited += 1;
+
+        let prefix = self.prefix.as_str();
+        let mut candidates = self
+            .filters
+            .range::<_, str>((Bound::Included(prefix), Bound::Unbounded))
+            .take_while(|filter| filter.starts_with(prefix));
+        let Some(first) = candidates.next() else {
             return false;
         };
-        if *prefixes > PREFIXES_MAX || patterns::matches(first, key) {
+        if self.prefixes_visited > PREFIXES_MAX || patterns::matches(first, self.routing_key) {
             return true;
-        } else if below.next().is_none() {
+        }
+        let has_other_candidates = candidates.next().is_some();
+        if !has_other_candidates {
             return false;
         }
-        let len = prefix.len();
-        let (word, rest) = rest.map(patterns::first_word).unzip();
-        let literal = word.filter(|word| !matches!(*word, "*" | "#"));
-        [Some("#"), literal, word.map(|_| "*")]
-            .into_iter()
-            .flatten()
-            .any(|wanted| {
-                prefix.replace_range(len.., wanted);
-                let is_match =
-                    (wanted == "#" || rest == Some(None)) && self.keys.contains(prefix.as_str());
-                prefix.push('.');
-                is_match || (wanted != "#" && self.search(prefix, (key, rest.flatten()), prefixes))
-            })
+
+        // A filter that ends with `#` here matches whatever is left of the key.
+        let prefix_len = self.prefix.len();
+        self.prefix.push('#');
+        if self.filters.contains(self.prefix.as_str()) {
+            return true;
+        }
+
+        let Some(unmatched) = unmatched else {
+            return false;
+        };
+        let (word, later_words) = patterns::first_word(unmatched);
+        let is_literal = !matches!(word, "*" | "#");
+        if is_literal && self.has_match_with_word(prefix_len, word, later_words) {
+            return true;
+        }
+        self.has_match_with_word(prefix_len, "*", later_words)
+    }
+
+    /// Whether a filter matches in which `word` follows the first `prefix_len` bytes of the prefix.
+    /// `later_words` are the routing key's words after the one that `word` matches.
+    fn has_match_with_word(
+        &mut self,
+        prefix_len: usize,
+        word: &str,
+        later_words: Option<&str>,
+    ) -> bool {
+        self.prefix.replace_range(prefix_len.., word);
+        if later_words.is_none() && self.filters.contains(self.prefix.as_str()) {
+            return true;
+        }
+
+        self.prefix.push('.');
+        self.has_match_below_prefix(later_words)
     }
 }
 
@@ -138,10 +181,9 @@ mod tests {
             removed: add.added.clone(),
             ..ChangeFilters::default()
         });
-        filters
-            .to_changes(0)
-            .chain([add])
-            .for_each(|change| restored.apply(change));
+        for change in filters.to_changes(0).chain([add]) {
+            restored.apply(change);
+        }
         assert!(!restored.matches("a", &Work::default()));
     }
 
@@ -160,9 +202,9 @@ mod tests {
             removed: keys(3),
             ..ChangeFilters::default()
         });
-        filters
-            .to_changes(0)
-            .for_each(|change| restored.apply(change));
+        for change in filters.to_changes(0) {
+            restored.apply(change);
+        }
         for number in 0..10_000 {
             let found = [&filters, &restored]
                 .map(|set| set.matches(&format!("d.{number}.x"), &Work::default()));

@@ -6,18 +6,23 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Only the node's metadata replica changes it. The default is held for ever, and all its routes
-/// are in force.
-pub struct Lease {
+/// The value of [`ReadLease::lost_ms`] until the replica notices that the lease has ended.
+const NOT_LOST: u64 = u64::MAX;
+
+/// The time for which this node may route by its copy of the metadata. Only the node's metadata
+/// replica changes the lease. The default lease is held for ever, and has all routing versions in
+/// force.
+pub struct ReadLease {
     now_ms: fn() -> u64,
+    /// When the lease ends, on the clock `now_ms`.
     until_ms: AtomicU64,
-    /// When the replica noticed that the lease had ended; `u64::MAX` before that.
+    /// When the replica noticed that the lease had ended, or [`NOT_LOST`].
     lost_ms: AtomicU64,
-    /// See [`Lease::is_in_force`].
+    /// The latest routing version by which every node that holds a lease is known to route.
     routing_version: AtomicU64,
 }
 
-impl Default for Lease {
+impl Default for ReadLease {
     fn default() -> Self {
         Self {
             until_ms: u64::MAX.into(),
@@ -27,9 +32,9 @@ impl Default for Lease {
     }
 }
 
-impl Lease {
-    /// No lease is granted for longer. It is the same on all nodes, because a node forgets its
-    /// grants when it restarts.
+impl ReadLease {
+    /// The longest time for which a lease is granted. It must be the same on all nodes, because a
+    /// node forgets its grants when it restarts.
     pub const LENGTH_MS_MAX: u64 = 2_000;
 
     /// A lease that is not held yet.
@@ -37,19 +42,21 @@ impl Lease {
         Self {
             now_ms,
             until_ms: 0.into(),
-            lost_ms: u64::MAX.into(),
+            lost_ms: NOT_LOST.into(),
             routing_version: 0.into(),
         }
     }
 
-    /// Must be read before the catalog.
+    /// Whether the node holds the lease now. Call this before reading the catalog that is to rely
+    /// on it.
     #[inline]
     pub fn is_held(&self) -> bool {
         self.now_ms() < self.until_ms.load(Ordering::Acquire)
     }
 
-    /// For how long the node has tried to get the lease back. The time in which it was frozen
-    /// before does not count.
+    /// For how long the node has been trying to get the lease back; 0 if it has not noticed a loss.
+    /// This counts from when it noticed, so a time in which the process was frozen before that is
+    /// left out.
     pub fn lost_for_ms(&self) -> u64 {
         self.now_ms()
             .saturating_sub(self.lost_ms.load(Ordering::Acquire))
@@ -67,16 +74,16 @@ impl Lease {
             .fetch_max(routing_version, Ordering::Release);
     }
 
-    /// The clock of [`Lease::hold_until`].
+    /// The current time on the monotonic clock that [`ReadLease::hold_until`] refers to.
     pub fn now_ms(&self) -> u64 {
         (self.now_ms)()
     }
 
-    /// A time in the past ends the lease.
+    /// Sets the time at which the lease ends. A time in the past ends it at once.
     pub fn hold_until(&self, until_ms: u64) {
         let now_ms = self.now_ms();
         let lost_ms = if now_ms < until_ms {
-            u64::MAX
+            NOT_LOST
         } else {
             self.lost_ms.load(Ordering::Acquire).min(now_ms)
         };

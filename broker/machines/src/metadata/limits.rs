@@ -22,36 +22,40 @@ pub struct Limits(pub BTreeMap<String, i64>);
 impl Limits {
     /// The limit on open connections in the whole cluster, if any.
     pub fn connections_max(&self) -> Option<u64> {
-        self.of(MAX_CONNECTIONS)
+        self.get(MAX_CONNECTIONS)
     }
 
     /// The limit on open channels in the whole cluster, if any.
     pub fn channels_max(&self) -> Option<u64> {
-        self.of(MAX_CHANNELS)
+        self.get(MAX_CHANNELS)
     }
 
     /// The limit on the number of queues of all types, if any.
     pub fn queues_max(&self) -> Option<u64> {
-        self.of(MAX_QUEUES)
+        self.get(MAX_QUEUES)
     }
 
-    fn of(&self, name: &str) -> Option<u64> {
-        self.0
-            .get(name)
-            .and_then(|limit| u64::try_from(*limit).ok())
+    /// The limit called `name`; `None` if it is not set, or negative.
+    fn get(&self, name: &str) -> Option<u64> {
+        let limit = self.0.get(name)?;
+        u64::try_from(*limit).ok()
     }
 
-    /// Checks that every limit's name is in `known`. Called before a change is proposed.
-    pub fn check(&self, known: &[&str]) -> Result<(), Refusal> {
-        match self.0.keys().find(|name| !known.contains(&name.as_str())) {
-            Some(name) => {
-                let known = known.join(", ");
-                Err(Refusal::InvalidLimit(format!(
-                    "<<\"{name}\">> is not a recognised limit; there are {known}"
-                )))
+    /// Checks the names of the limits. Called before a change is proposed.
+    ///
+    /// # Errors
+    ///
+    /// Refuses the first limit whose name is not in `valid_names`.
+    pub fn check(&self, valid_names: &[&str]) -> Result<(), Refusal> {
+        for name in self.0.keys() {
+            if !valid_names.contains(&name.as_str()) {
+                let choices = valid_names.join(", ");
+                return Err(Refusal::InvalidLimit(format!(
+                    "<<\"{name}\">> is not a recognised limit; there are {choices}"
+                )));
             }
-            None => Ok(()),
         }
+        Ok(())
     }
 }
 

@@ -8,9 +8,8 @@
 use warren_model::exchange::Kind;
 use warren_model::types::Table;
 
-use super::edit::predeclared;
-use super::view::VhostContents;
-use super::{Catalog, Exchange, Queue};
+use super::catalog::{Catalog, VhostContents};
+use super::objects::{Exchange, Queue, predeclared};
 
 /// The memory of one queue, with its dormant replica and its statistics. One that is awake takes
 /// about 14 KiB more, but only while clients use it.
@@ -22,30 +21,35 @@ const BINDING_BYTES: usize = 1 << 10;
 /// The memory of one policy: its text at the limits of `bounds.rs`, and its pattern, compiled
 /// several times.
 const POLICY_BYTES: usize = 64 << 10;
-/// How many times the size of arguments is counted. Copies of them are in index keys, in matchers,
-/// in the log's cache and in snapshots that are being written.
+/// The factor by which the size of arguments is multiplied. Copies of them are in index keys, in
+/// matchers, in the log's cache and in snapshots that are being written.
 const COPIES: usize = 8;
 /// The memory of one decoded argument value in a matcher.
 const VALUE_BYTES: usize = 80;
 /// The memory of one word of a topic pattern, which is a node of the topic trie.
 const WORD_BYTES: usize = 1_280;
-/// This many leading words of a topic pattern are not counted, because most patterns share them
-/// with other patterns.
+/// The number of a topic pattern's leading words that are not counted, because most patterns share
+/// them with other patterns.
 const SHARED_WORDS: usize = 3;
 
-pub(super) fn of_queue(queue: &Queue) -> usize {
+pub(super) fn queue_bytes(queue: &Queue) -> usize {
     QUEUE_BYTES + COPIES * queue.arguments.encoded_len()
 }
 
-pub(super) fn of_exchange(exchange: &Exchange) -> usize {
+/// The estimate for an exchange and its hidden queue. Predeclared exchanges count as 0.
+pub(super) fn exchange_bytes(exchange: &Exchange) -> usize {
     if predeclared(&exchange.name).is_some() {
         return 0;
     }
-    let hidden_queue = exchange.own_group().map_or(0, |_| QUEUE_BYTES);
+    let hidden_queue = if exchange.kind.keeps_messages() {
+        QUEUE_BYTES
+    } else {
+        0
+    };
     EXCHANGE_BYTES + hidden_queue + COPIES * exchange.arguments.encoded_len()
 }
 
-pub(super) fn of_binding(source: &Exchange, routing_key: &str, arguments: &Table) -> usize {
+pub(super) fn binding_bytes(source: &Exchange, routing_key: &str, arguments: &Table) -> usize {
     let words = match source.kind {
         // A delayed exchange may route by topic.
         Kind::Topic | Kind::Delayed => routing_key.split('.').skip(SHARED_WORDS).count(),
@@ -55,8 +59,8 @@ pub(super) fn of_binding(source: &Exchange, routing_key: &str, arguments: &Table
     BINDING_BYTES + words * WORD_BYTES + COPIES * encoded + VALUE_BYTES * arguments.count_values()
 }
 
-fn of_vhost(space: &VhostContents) -> usize {
-    space.memory + space.policies.len() * POLICY_BYTES
+fn vhost_bytes(contents: &VhostContents) -> usize {
+    contents.memory + contents.policies.len() * POLICY_BYTES
 }
 
 /// The estimated memory use of queues, exchanges, bindings and policies, in bytes.
@@ -71,10 +75,11 @@ pub struct TopologyMemory {
 }
 
 impl TopologyMemory {
-    /// Whether the virtual host may add to its objects. One that uses less than an equal share of
-    /// `max` always may.
+    /// Whether the virtual host may declare more, if all virtual hosts together may use `max`
+    /// bytes. A virtual host that uses less than an equal share of `max` always may.
     pub fn has_room(&self, max: usize) -> bool {
-        self.total < max || self.vhost < max / self.vhosts.max(1)
+        let equal_share = max / self.vhosts.max(1);
+        self.total < max || self.vhost < equal_share
     }
 }
 
@@ -82,8 +87,8 @@ impl Catalog {
     /// The estimated memory use in `vhost` and in total. Predeclared exchanges do not count.
     pub fn topology_memory(&self, vhost: &str) -> TopologyMemory {
         TopologyMemory {
-            vhost: self.vhosts.get(vhost).map_or(0, of_vhost),
-            total: self.vhosts.values().map(of_vhost).sum(),
+            vhost: self.vhosts.get(vhost).map_or(0, vhost_bytes),
+            total: self.vhosts.values().map(vhost_bytes).sum(),
             vhosts: self.vhosts.len(),
         }
     }

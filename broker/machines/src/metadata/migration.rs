@@ -22,35 +22,41 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use warren_model::name::VhostName;
 
-use super::{Catalog, Change, Refusal, SetPermissions};
+use super::permission::SetPermissions;
 
-/// The name under which the broker puts the copies into their queues.
+/// The user name under which the broker publishes the copied messages to their queues.
 pub const COPIER: &str = "migration";
 
+/// The state of one vhost's migration, as the metadata store it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Migration {
-    /// Set by the machine, to a new number at each change of the record.
+    /// The record's version. The machine sets it to a new number at each change of the record.
     pub revision: u64,
+    /// How far the migration has come.
     pub stage: Stage,
+    /// The broker from which the vhost moves.
     pub source: Source,
     /// The users that the migration has copied. They are deleted if the source deletes them before
     /// the switch.
     pub users: BTreeSet<String>,
-    /// Whether the source's users without permissions in any vhost, and its global parameters, come
-    /// along too.
+    /// Whether the source's global parameters, and its users without permissions in any vhost, are
+    /// copied too.
     pub is_whole: bool,
-    /// The switches that have taken messages from the source, which may count each as a delivery.
+    /// The number of attempts to switch that have taken messages from the source. The source may
+    /// count each attempt as a delivery of those messages.
     pub attempts: u64,
+    /// The latest attempt to switch the clients over to this cluster.
     pub switch: Switch,
 }
 
+/// A stage of a migration. The module's diagram shows their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
     /// Clients are relayed, and the definitions are being copied.
     #[default]
     Copying,
+    /// The definitions have been copied, and clients are relayed to the source until the switch.
     Relaying,
     /// Clients wait. They lose their permissions and connections at the source, and the definitions
     /// are copied again.
@@ -58,46 +64,52 @@ pub enum Stage {
     /// The permissions are put back, and the copies of messages deleted. A client waits until the
     /// source admits it.
     Unlocking {
+        /// Whether the migration ends after the unlocking, instead of relaying again.
         is_aborted: bool,
     },
-    /// Clients are relayed as long as the vhost exists here: an empty copy must not serve those
-    /// that are left.
+    /// The migration was aborted. Clients are relayed as long as the vhost exists here, because an
+    /// empty copy must not serve them.
     Aborted,
     /// Clients wait while the messages are copied.
     Moving,
     /// The switch is committed. Clients wait until the vhost's shovels have subscribed to its
     /// exchanges.
     Opening,
-    /// Clients are served. The originals are acknowledged, and shovels are set for what stays at
-    /// the source.
+    /// This cluster serves the clients. The original messages are acknowledged at the source, and
+    /// shovels are set up for those that stay there.
     Releasing,
+    /// The vhost has moved to this cluster.
     Done,
 }
 
-/// How the source is reached.
+/// The broker from which a vhost moves, and how it is reached.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Source {
-    /// The URLs of its nodes' HTTP API, and the URIs of their AMQP ports, without a user.
+    /// The URLs of the HTTP API of the source's nodes, without a user.
     pub api: Vec<String>,
+    /// The URIs of the AMQP ports of the source's nodes, without a user.
     pub amqp: Vec<String>,
-    /// An administrator. The password is encrypted with the cluster's secret, and forgotten when
-    /// the migration ends.
+    /// The name of an administrator at the source.
     pub user: String,
+    /// The administrator's password, encrypted with the cluster's secret. It is erased when the
+    /// migration ends.
     pub sealed_password: String,
-    /// Its version, such as 3.10.8.
+    /// The source's version, such as 3.10.8.
     pub version: String,
-    /// Its `internal_cluster_id`, to notice that an address leads to another cluster now.
+    /// The source's `internal_cluster_id`, to notice that an address leads to another cluster now.
     pub cluster_id: String,
-    /// What it offers in `connection.tune`; 0: no limit.
+    /// The limit on channels that the source offers in `connection.tune`; 0: no limit.
     pub channel_max: u16,
+    /// The frame size that the source offers in `connection.tune`; 0: no limit.
     pub frame_max: u32,
 }
 
-/// The latest attempt to switch.
+/// An attempt to switch a vhost's clients and messages from the source to this cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Switch {
-    /// In milliseconds since 1970.
+    /// When the attempt began, in milliseconds since 1970.
     pub began_ms: u64,
+    /// The longest time for which clients may have to wait.
     pub pause_ms_max: u64,
     /// How long clients have waited, once the vhost is open.
     pub pause_ms: Option<u64>,
@@ -107,61 +119,72 @@ pub struct Switch {
     pub permissions: BTreeMap<String, SetPermissions>,
     /// The clients that were connected, described for operators.
     pub clients: BTreeSet<String>,
-    /// The queues that have messages or are not just copied, by name.
-    pub queues: BTreeMap<String, Account>,
-    /// The source's delayed exchanges whose messages are collected. No other may have any.
+    /// The queues that have messages, or whose mode is not [`TransferMode::Copied`], by name.
+    pub queues: BTreeMap<String, QueueTransfer>,
+    /// The source's delayed exchanges whose messages are collected. No other delayed exchange may
+    /// hold messages.
     pub delayed: BTreeSet<String>,
     /// The random id of the driver that copies the messages; 0 before that.
     pub driver: u64,
-    /// Whether the originals were acknowledged, as far as that was possible.
+    /// Whether the original messages were acknowledged at the source, as far as that was possible.
     pub is_released: bool,
 }
 
-/// What becomes of one queue's messages.
+/// How one queue's messages move, and how many have moved.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Account {
-    pub way: Way,
-    /// The messages at the source when it was locked.
+pub struct QueueTransfer {
+    /// How the messages get to this cluster.
+    pub way: TransferMode,
+    /// The number of messages at the source when it was locked.
     pub found: u64,
-    /// The messages that the queue here had taken at the commit.
+    /// The messages that this cluster's queue had accepted when the switch was committed.
     pub moved: Copied,
-    /// The messages that were still at the source after the switch. A shovel moves them.
+    /// The number of messages that were still at the source after the switch. A shovel moves them.
     pub left: u64,
 }
 
+/// How a queue's messages get from the source to this cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Way {
+pub enum TransferMode {
     /// The messages are copied during the pause.
     #[default]
     Copied,
-    /// The same, but the source may go on putting messages into the queue. A shovel collects those.
+    /// The messages are copied during the pause, but the source may put more into the queue later.
+    /// A shovel collects those.
     Collected,
-    /// All messages follow by a shovel.
+    /// No message is copied during the pause. A shovel moves all of them afterwards.
     Followed,
-    /// The same, and the source may put more into the queue.
+    /// A shovel moves all messages after the pause, and also those that the source puts into the
+    /// queue later.
     FollowedAndCollected,
 }
 
-/// The first messages of a queue.
+/// Identifies the messages at the head of a source queue that were copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copied {
+    /// The number of messages.
     pub count: u64,
-    /// The sum of their hashes, by which they are known again. For a stream, the offset after the
-    /// last.
+    /// The sum of the messages' hashes, by which they are recognized again. For a stream, the
+    /// offset after the last message.
     pub mark: u64,
 }
 
-impl Way {
+impl TransferMode {
+    /// Whether a shovel moves the queue's messages after the pause, instead of their being copied
+    /// during it.
     pub fn is_followed(self) -> bool {
         matches!(self, Self::Followed | Self::FollowedAndCollected)
     }
 
+    /// Whether the source may put more messages into the queue after the switch, which a shovel has
+    /// to collect.
     pub fn is_collected(self) -> bool {
         matches!(self, Self::Collected | Self::FollowedAndCollected)
     }
 }
 
 impl Stage {
+    /// The stage's name for operators. The three stages of a switch share one name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Copying => "copying",
@@ -179,12 +202,12 @@ impl Stage {
         matches!(self, Self::Copying | Self::Relaying | Self::Aborted)
     }
 
-    /// Whether clients are to have no permissions at the source.
+    /// Whether clients must have no permissions at the source in this stage.
     pub fn is_locked(self) -> bool {
         matches!(self, Self::Locking | Self::Moving) || self.has_moved()
     }
 
-    /// Whether the queues here are the real ones.
+    /// Whether the switch is committed, so that this cluster's queues are the authoritative ones.
     pub fn has_moved(self) -> bool {
         self == Self::Opening || self.is_open()
     }
@@ -196,7 +219,8 @@ impl Stage {
 }
 
 impl Migration {
-    /// The record in another stage.
+    /// A copy of the record in `stage`. If the migration ends with that stage, the copy lacks the
+    /// source's secrets.
     pub fn at(&self, stage: Stage) -> Self {
         let mut next = Self {
             stage,
@@ -206,31 +230,15 @@ impl Migration {
             next.source.sealed_password.clear();
         }
         if stage == Stage::Done {
-            // A query may have the password of a key.
+            // The query of a URI or URL may contain the password of a key.
             next.source.amqp.clear();
-            next.source
-                .api
-                .iter_mut()
-                .for_each(|url| url.truncate(url.find('?').unwrap_or(url.len())));
+            for url in &mut next.source.api {
+                if let Some(query_start) = url.find('?') {
+                    url.truncate(query_start);
+                }
+            }
         }
         next
-    }
-
-    /// The change that stores this record, unless the stored one has another revision by now.
-    pub fn store(self, vhost: &VhostName) -> Change {
-        Change::SetMigration {
-            vhost: vhost.clone(),
-            migration: Box::new(self),
-        }
-    }
-
-    /// `change` as a step of this migration.
-    pub fn fence(&self, vhost: &VhostName, change: Change) -> Change {
-        Change::Migrate {
-            vhost: vhost.clone(),
-            revision: self.revision,
-            change: Box::new(change),
-        }
     }
 }
 
@@ -239,58 +247,5 @@ impl std::fmt::Debug for Source {
         f.debug_struct("Source")
             .field("cluster_id", &self.cluster_id)
             .finish_non_exhaustive()
-    }
-}
-
-impl Catalog {
-    pub fn migration(&self, vhost: &str) -> Option<&Migration> {
-        self.vhost(vhost)?.migration.as_deref()
-    }
-
-    pub fn migrations(&self) -> impl Iterator<Item = (&VhostName, &Migration)> {
-        self.vhosts()
-            .filter_map(|vhost| Some((&vhost.name, vhost.migration.as_deref()?)))
-    }
-
-    /// The stage of the vhost's migration; [`Stage::Done`] if it never had one.
-    pub fn stage(&self, vhost: &str) -> Stage {
-        self.migration(vhost)
-            .map_or(Stage::Done, |migration| migration.stage)
-    }
-
-    pub(super) fn check_revision(&self, vhost: &VhostName, revision: u64) -> Result<(), Refusal> {
-        match self
-            .migration(vhost)
-            .map_or(0, |migration| migration.revision)
-            == revision
-        {
-            true => Ok(()),
-            false => Err(Refusal::MigrationChanged(vhost.clone())),
-        }
-    }
-
-    /// Refuses a change that the next copy of a vhost's definitions would undo, or that would leave
-    /// its source locked.
-    pub(super) fn check_not_migrating(&self, change: &Change) -> Result<(), Refusal> {
-        #[expect(
-            clippy::wildcard_enum_match_arm,
-            reason = "most changes are not about a vhost's contents"
-        )]
-        let vhost = match change {
-            Change::DeclareExchange(declare) => &declare.vhost,
-            Change::DeleteExchange(delete) => &delete.vhost,
-            Change::DeclareQueue(declare) | Change::AdoptQueue { declare, .. } => &declare.vhost,
-            Change::Bind(bind) | Change::Unbind(bind) => &bind.vhost,
-            Change::SetPolicy(set) => &set.vhost,
-            Change::SetParameter(parameter) => &parameter.vhost,
-            Change::ClearPolicy { vhost, .. } | Change::ClearParameter { vhost, .. } => vhost,
-            Change::DeleteVhost { name } if !self.stage(name).is_relayed() => name,
-            _ => return Ok(()),
-        };
-        if self.stage(vhost).has_moved() {
-            Ok(())
-        } else {
-            Err(Refusal::Migrating(vhost.clone()))
-        }
     }
 }

@@ -9,136 +9,175 @@
 //! Each change of the target replicas has a placement epoch, so that the completion of an earlier
 //! move is not mistaken for that of a later one.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use warren_proto::{GroupId, NodeId};
 
-use super::Effect;
+use super::catalog::Catalog;
 use super::edit::Edit;
-use super::objects::{Node, Placement, Wish};
+use super::effect::Effect;
+use super::objects::{Placement, Wish};
 use super::refusal::Refusal;
-use super::view::Catalog;
 
 /// The hard limit for a group's size. It is more than any queue needs.
 pub(super) const REPLICAS_MAX: usize = 32;
 
+/// Where a queue is to be.
+pub(super) struct MoveTarget {
+    pub(super) replicas: Vec<NodeId>,
+    /// The preferred leader; 0: any.
+    pub(super) leader: NodeId,
+    pub(super) wish: Wish,
+}
+
 /// Sets a queue's target replicas and preferred leader. Does nothing if the queue does not exist or
-/// is transient.
-pub(super) fn place_queue(
-    mut edit: Edit<'_>,
+/// is transient. Refuses a list of replicas that no group can have.
+pub(super) fn start_move(
+    edit: &mut Edit<'_>,
     group: GroupId,
-    wanted: Vec<NodeId>,
-    leader: NodeId,
-    wish: Wish,
+    target: MoveTarget,
 ) -> Result<(), Refusal> {
-    let distinct: std::collections::BTreeSet<NodeId> = wanted.iter().copied().collect();
-    if wanted.is_empty()
-        || wanted.len() > REPLICAS_MAX
-        || distinct.len() < wanted.len()
-        || distinct.contains(&0)
-    {
+    let target_set: BTreeSet<NodeId> = target.replicas.iter().copied().collect();
+    let has_valid_size = (1..=REPLICAS_MAX).contains(&target.replicas.len());
+    let has_duplicates = target_set.len() < target.replicas.len();
+    if !has_valid_size || has_duplicates || target_set.contains(&0) {
         return Err(Refusal::Malformed(
             "a queue without replicas, or with one twice",
         ));
     }
-    let Some(known) = edit.catalog.queue_by_group(group).cloned() else {
+
+    let Some(queue) = edit.catalog.queue_by_group(group).cloned() else {
         return Ok(());
     };
-    let Placement::Replicated {
-        replicas,
-        placement_epoch,
-        recovery_epoch,
-        ..
-    } = &known.placement
-    else {
+    if queue.is_transient() {
         return Ok(());
+    }
+
+    let old_target_set: BTreeSet<NodeId> = queue.wanted().iter().copied().collect();
+    let is_new_target = target_set != old_target_set;
+    let placement_epoch = if is_new_target {
+        edit.id
+    } else {
+        queue.placement_epoch()
     };
-    let recovery_epoch = *recovery_epoch;
-    let is_new = known
-        .wanted()
-        .iter()
-        .copied()
-        .collect::<std::collections::BTreeSet<_>>()
-        != distinct;
-    let mut all = replicas.clone();
-    all.extend(wanted.iter().filter(|node| !replicas.contains(node)));
-    let placement_epoch = if is_new { edit.id } else { *placement_epoch };
+    // In the first placement, the founders are the replicas, and are not listed separately.
     let founders = if placement_epoch == 0 {
         Vec::new()
     } else {
-        known.founders().to_vec()
+        queue.founders().to_vec()
     };
-    let (replicas, wanted) = if is_new || known.moves().is_some() {
-        (all, wanted)
+
+    let is_moving = is_new_target || queue.move_epoch().is_some();
+    let (replicas, wanted) = if is_moving {
+        (union(queue.replicas(), &target.replicas), target.replicas)
     } else {
-        (wanted, Vec::new())
+        (target.replicas, Vec::new())
     };
+
     let placement = Placement::Replicated {
         replicas,
-        leader,
+        leader: target.leader,
         wanted,
         placement_epoch,
         founders,
-        recovery_epoch,
-        wish,
+        recovery_epoch: queue.recovery_epoch(),
+        wish: target.wish,
     };
-    if placement != known.placement {
-        edit.place_queue(group, placement);
+    if placement != queue.placement {
+        edit.set_placement(group, placement);
     }
     Ok(())
 }
 
-/// Lets a node await its share if the reconciler moves one of its replicas to a node that has at
-/// least as many, as it does for a node that is down for long.
-pub(super) fn note_lost_shares(catalog: &mut Catalog, group: GroupId, wanted: &[NodeId]) {
-    let before = catalog
-        .queue_by_group(group)
-        .map(|queue| queue.wanted().to_vec())
-        .unwrap_or_default();
-    let most = wanted
+/// The nodes of `old`, followed by those of `new` that are not among them.
+fn union(old: &[NodeId], new: &[NodeId]) -> Vec<NodeId> {
+    let mut nodes = old.to_vec();
+    nodes.extend(new.iter().filter(|node| !old.contains(node)));
+    nodes
+}
+
+/// Starts a move that the reconciler has planned on the placement `expected`. Does nothing if the
+/// plan is out of date: the queue has another placement, or a target node was forgotten.
+pub(super) fn start_planned_move(
+    edit: &mut Edit<'_>,
+    group: GroupId,
+    target: MoveTarget,
+    expected: &Placement,
+) -> Result<(), Refusal> {
+    let Some(queue) = edit.catalog.queue_by_group(group).cloned() else {
+        return Ok(());
+    };
+    let has_forgotten_node = target
+        .replicas
         .iter()
-        .filter(|node| !before.contains(node))
-        .map(|node| catalog.load(*node).replicas)
-        .max();
-    for node in before.into_iter().filter(|node| !wanted.contains(node)) {
-        if most >= Some(catalog.load(node).replicas) {
-            catalog
-                .nodes
-                .get_mut(&node)
-                .into_iter()
-                .for_each(|known| Arc::make_mut(known).awaits_share = true);
+        .any(|node| edit.catalog.is_gone(*node));
+    if queue.placement != *expected || has_forgotten_node {
+        return Ok(());
+    }
+
+    note_lost_shares(edit.catalog, queue.wanted(), &target.replicas);
+    start_move(edit, group, target)
+}
+
+/// Marks a node as awaiting its share if a move from the replicas `old` to `new` takes a replica
+/// from it, and gives one to a node that has at least as many. The reconciler makes such moves away
+/// from a node that is down for long, and evens the load out again when that node is back.
+fn note_lost_shares(catalog: &mut Catalog, old: &[NodeId], new: &[NodeId]) {
+    let receivers = new.iter().filter(|node| !old.contains(node));
+    let Some(highest_load) = receivers.map(|node| catalog.load(*node).replicas).max() else {
+        return;
+    };
+
+    for giver in old.iter().filter(|node| !new.contains(node)) {
+        if catalog.load(*giver).replicas <= highest_load
+            && let Some(node) = catalog.nodes.get_mut(giver)
+        {
+            Arc::make_mut(node).awaits_share = true;
         }
     }
 }
 
 /// Completes a queue's move: only its target replicas remain. A report for an earlier placement
 /// epoch is ignored.
-pub(super) fn queue_moved(mut edit: Edit<'_>, group: GroupId, of_epoch: u64) {
-    let Some(known) = edit.catalog.queue_by_group(group).cloned() else {
+pub(super) fn complete_move(edit: &mut Edit<'_>, group: GroupId, placement_epoch: u64) {
+    let Some(queue) = edit.catalog.queue_by_group(group) else {
         return;
     };
-    let mut placement = known.placement.clone();
+    if queue.move_epoch() != Some(placement_epoch) {
+        return;
+    }
+
+    let mut placement = queue.placement.clone();
     if let Placement::Replicated {
         replicas, wanted, ..
     } = &mut placement
-        && known.moves() == Some(of_epoch)
     {
+        assert!(!wanted.is_empty(), "a move in progress has target replicas");
         *replicas = std::mem::take(wanted);
-        edit.place_queue(group, placement);
+    }
+    edit.set_placement(group, placement);
+}
+
+/// Records that a node has got its share of the replicas and leaders.
+pub(super) fn complete_share(edit: &mut Edit<'_>, node: NodeId) {
+    if let Some(member) = edit.catalog.nodes.get_mut(&node) {
+        Arc::make_mut(member).awaits_share = false;
     }
 }
 
 /// Sets whether a node is draining, which moves leaders and clients off it.
-pub(super) fn drain_node(edit: Edit<'_>, node: NodeId, draining: bool) -> Result<(), Refusal> {
-    let known = edit.catalog.nodes.get(&node).cloned();
-    let known = known.ok_or(Refusal::Malformed("not a node of the cluster"))?;
-    if known.draining != draining {
-        let changed = Node {
-            draining,
-            ..Node::clone(&known)
-        };
-        edit.catalog.nodes.insert(node, Arc::new(changed));
-        edit.out.push(Effect::NodeDrains(node));
+pub(super) fn set_draining(
+    edit: &mut Edit<'_>,
+    node: NodeId,
+    draining: bool,
+) -> Result<(), Refusal> {
+    let Some(member) = edit.catalog.nodes.get_mut(&node) else {
+        return Err(Refusal::Malformed("not a node of the cluster"));
+    };
+    if member.draining != draining {
+        Arc::make_mut(member).draining = draining;
+        edit.effects.push(Effect::NodeDrains(node));
     }
     Ok(())
 }

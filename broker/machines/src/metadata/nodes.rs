@@ -1,4 +1,4 @@
-//! Cluster membership: joining, forgetting nodes, and forced recovery.
+//! Cluster membership: joining, forgetting nodes, forced recovery, and raising the format version.
 //!
 //! ```text
 //!              JoinNode                NodeUp                        NodeForgotten
@@ -11,97 +11,45 @@
 //! incarnation that used it. Forgetting a node bans that directory permanently, even after another
 //! node has joined under the same name.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use warren_proto::{GroupId, NodeId};
 
-use super::apply::node_down;
-use super::change::{Change, DeclareExchange, DeclareQueue};
+use super::catalog::Catalog;
+use super::change::Change;
 use super::edit::Edit;
+use super::effect::Effect;
+use super::incarnations;
+use super::moves::{self, MoveTarget};
 use super::objects::{Forgotten, Node, NodeIncarnation, Placement, Queue};
 use super::refusal::Refusal;
-use super::view::Catalog;
-use super::{Effect, moves};
 
 /// The maximum number of survivors in a forced recovery. With two, the one with the more recent log
 /// wins the election.
 pub const SURVIVORS_MAX: usize = 2;
 
-/// The lowest bit of an epoch's forced recovery count. Ordinary membership changes use the bits
-/// below it.
-const COUNT_BIT: u32 = 56;
-
-/// The epoch of the metadata group's forced recovery number `count`.
-pub fn nth_recovery_epoch(count: u64) -> u64 {
-    count << COUNT_BIT
-}
-
-/// The number of forced recoveries in the cluster id's history. An id is `ID` at first, then
-/// `ID.COUNT.SURVIVORS`.
-fn recovery_count(cluster_id: &str) -> u64 {
-    let count = cluster_id
-        .split('.')
-        .nth(1)
-        .and_then(|count| count.parse().ok());
-    count.unwrap_or(0)
-}
-
-/// The epoch of the latest forced recovery in the cluster id's history; 0: there was none.
-pub fn recovery_epoch_of(cluster_id: &str) -> u64 {
-    nth_recovery_epoch(recovery_count(cluster_id))
-}
-
-/// The cluster id and the epoch after a forced recovery. Every survivor computes the same id, and a
-/// different set of survivors gets a different one.
-pub fn recovered_cluster_id(cluster_id: &str, survivors: u64) -> (String, u64) {
-    let first = cluster_id.split('.').next().unwrap_or_default();
-    let count = recovery_count(cluster_id) + 1;
-    (
-        format!("{first}.{count}.{survivors:016x}"),
-        nth_recovery_epoch(count),
-    )
-}
-
-/// Adds a node to the cluster, or lets a known node rejoin. Idempotent.
+/// Adds a node to the cluster, or lets a member rejoin. Idempotent.
 pub(super) fn join(
-    edit: Edit<'_>,
+    edit: &mut Edit<'_>,
     node: NodeId,
     name: String,
     address: String,
     data_dir_id: u64,
 ) -> Result<(), Refusal> {
-    if node == 0 || name.is_empty() || address.is_empty() {
-        return Err(Refusal::Malformed("a node without a name or an address"));
-    }
-    if edit.catalog.is_forgotten(node, data_dir_id) {
-        return Err(Refusal::NodeForgotten(name));
-    }
-    let others = || edit.catalog.nodes.iter().filter(|(id, _)| **id != node);
-    if others().any(|(_, other)| other.name == name) {
-        return Err(Refusal::NodeExists(name));
-    }
-    if let Some((_, other)) = others().find(|(_, other)| other.address == address) {
-        return Err(Refusal::AddressInUse(address, other.name.clone()));
-    }
-    if let Some(known) = edit.catalog.nodes.get(&node) {
-        if known.name != name {
-            return Err(Refusal::NodeExists(name));
+    check_join(edit.catalog, node, &name, &address, data_dir_id)?;
+
+    // A member rejoins, with or without its old data directory, and will catch up.
+    if edit.catalog.is_rejoining(node, &name, data_dir_id) {
+        let member = &mut edit.catalog.nodes[&node];
+        if member.address != address {
+            Arc::make_mut(member).address = address;
+            edit.effects.push(Effect::NodesChanged);
         }
-        // A known node rejoins, with or without its old data directory, and will catch up.
-        if edit.catalog.is_rejoining(node, &name, data_dir_id) {
-            if known.address != address {
-                let moved = Node {
-                    address,
-                    ..Node::clone(known)
-                };
-                edit.catalog.nodes.insert(node, Arc::new(moved));
-                edit.out.push(Effect::NodesChanged);
-            }
-            return Ok(());
-        }
+        return Ok(());
     }
-    let joined = Node {
+
+    let member = Node {
         process: NodeIncarnation {
             node,
             incarnation: 0,
@@ -120,53 +68,69 @@ pub(super) fn join(
         // version, which every node must support.
         version: edit.catalog.version(),
         sessions_from: 0,
-        advertised: Default::default(),
+        advertised: BTreeMap::new(),
     };
-    edit.catalog.nodes.insert(node, Arc::new(joined));
-    edit.out.push(Effect::NodesChanged);
+    edit.catalog.nodes.insert(node, Arc::new(member));
+    edit.effects.push(Effect::NodesChanged);
+    Ok(())
+}
+
+/// Refuses a joining node whose data directory is banned, or whose name, address or id is another
+/// member's.
+fn check_join(
+    catalog: &Catalog,
+    node: NodeId,
+    name: &str,
+    address: &str,
+    data_dir_id: u64,
+) -> Result<(), Refusal> {
+    if node == 0 || name.is_empty() || address.is_empty() {
+        return Err(Refusal::Malformed("a node without a name or an address"));
+    }
+    if catalog.is_forgotten(node, data_dir_id) {
+        return Err(Refusal::NodeForgotten(name.to_owned()));
+    }
+
+    let other_members = || catalog.nodes().filter(|(id, _)| *id != node);
+    if other_members().any(|(_, other)| other.name == name) {
+        return Err(Refusal::NodeExists(name.to_owned()));
+    }
+    if let Some((_, other)) = other_members().find(|(_, other)| other.address == address) {
+        return Err(Refusal::AddressInUse(
+            address.to_owned(),
+            other.name.clone(),
+        ));
+    }
+    if catalog.node(node).is_some_and(|member| member.name != name) {
+        return Err(Refusal::NodeExists(name.to_owned()));
+    }
+    Ok(())
+}
+
+/// Switches the cluster to a newer format version, and does nothing for any other. Refuses the
+/// switch unless every node runs and supports that version.
+pub(super) fn raise_version(edit: &mut Edit<'_>, version: u16) -> Result<(), Refusal> {
+    if version <= edit.catalog.version() {
+        return Ok(());
+    }
+    let nodes_behind = edit.catalog.nodes_behind(version);
+    if !nodes_behind.is_empty() {
+        return Err(Refusal::NodesBehind {
+            version,
+            nodes: nodes_behind.join(", "),
+        });
+    }
+
+    edit.catalog.version = version;
+    edit.reconfigure_queues();
     Ok(())
 }
 
 /// Removes forgotten nodes from a proposed placement, because a replica would never start there. If
 /// no node remains, the change will be refused.
 pub(super) fn omit_forgotten(catalog: &Catalog, change: &mut Change) {
-    let (replicas, leader) = match change {
-        Change::DeclareQueue(DeclareQueue {
-            placement: Placement::Replicated {
-                replicas, leader, ..
-            },
-            ..
-        })
-        | Change::DeclareExchange(DeclareExchange {
-            delays: Some(Placement::Replicated {
-                replicas, leader, ..
-            }),
-            ..
-        })
-        | Change::AdoptQueue {
-            declare:
-                DeclareQueue {
-                    placement:
-                        Placement::Replicated {
-                            replicas, leader, ..
-                        },
-                    ..
-                },
-            ..
-        }
-        | Change::DeclareStore {
-            placement: Placement::Replicated {
-                replicas, leader, ..
-            },
-            ..
-        }
-        | Change::PlaceQueue {
-            replicas,
-            leader,
-            expected: None,
-            ..
-        } => (replicas, leader),
-        _ => return,
+    let Some((replicas, leader)) = proposed_replicas(change) else {
+        return;
     };
     replicas.retain(|node| !catalog.is_gone(*node));
     if catalog.is_gone(*leader) {
@@ -174,141 +138,183 @@ pub(super) fn omit_forgotten(catalog: &Catalog, change: &mut Change) {
     }
 }
 
-/// Checks that `node` may be removed from the cluster for good.
-pub(super) fn check_forget(catalog: &Catalog, node: NodeId) -> Result<(), Refusal> {
-    if let Some(known) = catalog.nodes.get(&node).filter(|known| known.live) {
-        return Err(Refusal::NodeRuns(known.name.clone()));
+/// The replicas and the preferred leader that a change proposes for a queue. The reconciler's moves
+/// are left out: one that names a forgotten node is dropped, and planned again.
+fn proposed_replicas(change: &mut Change) -> Option<(&mut Vec<NodeId>, &mut NodeId)> {
+    let placement = match change {
+        Change::PlaceQueue {
+            replicas,
+            leader,
+            expected: None,
+            ..
+        } => return Some((replicas, leader)),
+        Change::DeclareQueue(declare) | Change::AdoptQueue { declare, .. } => {
+            &mut declare.placement
+        }
+        Change::DeclareExchange(declare) => declare.delays.as_mut()?,
+        Change::DeclareStore { placement, .. } => placement,
+        _ => return None,
+    };
+    match placement {
+        Placement::Replicated {
+            replicas, leader, ..
+        } => Some((replicas, leader)),
+        Placement::Transient { .. } => None,
     }
+}
+
+/// Checks that `node` may be removed from the cluster for good: it is down, and no queue is placed
+/// on it.
+pub(super) fn check_forget(catalog: &Catalog, node: NodeId) -> Result<(), Refusal> {
+    let member = catalog.node(node);
+    if let Some(member) = member
+        && member.live
+    {
+        return Err(Refusal::NodeRuns(member.name.clone()));
+    }
+
     let mut queues = catalog
         .all_queues()
         .filter(|queue| queue.replicas().contains(&node));
-    let Some(first) = queues.next() else {
+    let Some(first_queue) = queues.next() else {
         return Ok(());
     };
-    let name = catalog.node(node).map(|known| known.name.clone());
+    let name = match member {
+        Some(member) => member.name.clone(),
+        None => node.to_string(),
+    };
     Err(Refusal::NodeInUse {
-        node: name.unwrap_or_else(|| node.to_string()),
-        queue: first.resource(),
+        node: name,
+        queue: first_queue.resource(),
         more: queues.count(),
     })
 }
 
-/// Removes a node and bans its data directories up to `until` or its last incarnation, whichever is
-/// greater.
+/// Removes a node, and bans its data directories with ids up to `until` or its last incarnation,
+/// whichever is greater.
 pub(super) fn forget(edit: &mut Edit<'_>, node: NodeId, until: u64) {
-    let Some(known) = edit.catalog.nodes.get(&node).cloned() else {
+    let Some(member) = edit.catalog.node(node).cloned() else {
         return;
     };
-    let all = NodeIncarnation {
+
+    let every_incarnation = NodeIncarnation {
         node,
         incarnation: u64::MAX,
     };
-    node_down(
-        Edit {
-            catalog: edit.catalog,
-            out: edit.out,
-            id: edit.id,
-        },
-        all,
-    );
+    incarnations::mark_down(edit, every_incarnation);
     edit.catalog.nodes.remove(&node);
     edit.catalog.requests.forget(node);
-    // A node that joins under this name is another one, which nobody has excluded.
-    let excluding = edit
-        .catalog
-        .all_queues()
-        .filter(|queue| queue.wish().excluded.contains(&node));
-    for queue in excluding.cloned().collect::<Vec<_>>() {
-        let mut placement = queue.placement.clone();
-        if let Placement::Replicated { wish, .. } = &mut placement {
-            wish.excluded.retain(|other| *other != node);
-        }
-        edit.place_queue(queue.group, placement);
-    }
-    let earlier = edit
+    lift_exclusions(edit, node);
+
+    let earlier_ban = edit
         .catalog
         .forgotten
         .get(&node)
         .map_or(0, |earlier| earlier.until);
     let forgotten = Forgotten {
-        name: known.name.clone(),
+        name: member.name.clone(),
         until: until
-            .max(known.process.incarnation)
-            .max(known.data_dir_id)
-            .max(earlier),
+            .max(member.process.incarnation)
+            .max(member.data_dir_id)
+            .max(earlier_ban),
         at: edit.id,
     };
     edit.catalog.forgotten.insert(node, Arc::new(forgotten));
-    edit.out.push(Effect::NodesChanged);
+    edit.effects.push(Effect::NodesChanged);
 }
 
-/// Applies a forced recovery after quorum loss: the cluster continues with the survivors and
-/// forgets all other nodes.
+/// Removes a forgotten node from the nodes that queues exclude. A node that joins under its name is
+/// another one, which nobody has excluded.
+fn lift_exclusions(edit: &mut Edit<'_>, node: NodeId) {
+    let queues: Vec<_> = edit
+        .catalog
+        .all_queues()
+        .filter(|queue| queue.wish().excluded.contains(&node))
+        .cloned()
+        .collect();
+
+    for queue in queues {
+        let mut placement = queue.placement.clone();
+        if let Placement::Replicated { wish, .. } = &mut placement {
+            wish.excluded.retain(|other| *other != node);
+        }
+        edit.set_placement(queue.group, placement);
+    }
+}
+
+/// Applies a forced recovery after quorum loss: the cluster continues with the survivors under a
+/// new `cluster_id`. All other nodes are forgotten, and their data directories banned up to
+/// `until`.
 pub(super) fn force_recovery(
-    mut edit: Edit<'_>,
+    edit: &mut Edit<'_>,
     survivors: &[NodeId],
     until: u64,
     cluster_id: String,
 ) -> Result<(), Refusal> {
-    let left: BTreeSet<NodeId> = survivors.iter().copied().collect();
-    if left.is_empty() || left.len() > SURVIVORS_MAX {
+    let survivors: BTreeSet<NodeId> = survivors.iter().copied().collect();
+    if !(1..=SURVIVORS_MAX).contains(&survivors.len()) {
         return Err(Refusal::Malformed("one or two survivors"));
     }
-    let gone: Vec<NodeId> = edit
-        .catalog
-        .nodes
-        .keys()
-        .copied()
-        .filter(|node| !left.contains(node))
-        .collect();
-    if gone.is_empty() {
+
+    let members = edit.catalog.nodes.keys().copied();
+    let lost_nodes: Vec<NodeId> = members.filter(|node| !survivors.contains(node)).collect();
+    if lost_nodes.is_empty() {
         return Ok(());
     }
-    for node in gone {
-        forget(&mut edit, node, until);
+    for node in lost_nodes {
+        forget(edit, node, until);
     }
-    let queues: Vec<_> = edit
+
+    let replicated_queues: Vec<_> = edit
         .catalog
         .all_queues()
         .filter(|queue| !queue.is_transient())
         .cloned()
         .collect();
-    for queue in queues {
-        let replicas = queue.replicas();
-        let there: Vec<NodeId> = replicas
-            .iter()
-            .copied()
-            .filter(|node| left.contains(node))
-            .collect();
-        if there.len() == replicas.len() {
-            continue;
-        }
-        if there.is_empty() {
-            lose_queue(&mut edit, &queue);
-            continue;
-        }
-        if queue.is_sure_quorum(there.len()) {
-            let leader = edit.catalog.leader_among(&queue, &there);
-            let edit = Edit {
-                catalog: edit.catalog,
-                out: edit.out,
-                id: edit.id,
-            };
-            moves::place_queue(edit, queue.group, there, leader, queue.wish().clone())?;
-        } else {
-            force_queue_recovery(&mut edit, queue.group, &there, queue.recovery_epoch())?;
-        }
+    for queue in replicated_queues {
+        restrict_to_survivors(edit, &queue, &survivors)?;
     }
+
     edit.catalog.cluster_id = cluster_id;
     Ok(())
 }
 
-/// Marks a queue as lost: no node starts a replica of it, even if a node rejoins under its old
-/// name.
-fn lose_queue(edit: &mut Edit<'_>, queue: &Queue) {
-    if queue.is_ended() {
-        return edit.remove_queue(queue.group);
+/// Leaves a queue with its replicas on the survivors of a forced recovery. If those are a quorum,
+/// that is an ordinary move. Otherwise the queue is recovered by force too, or lost.
+fn restrict_to_survivors(
+    edit: &mut Edit<'_>,
+    queue: &Queue,
+    survivors: &BTreeSet<NodeId>,
+) -> Result<(), Refusal> {
+    let mut replicas = queue.replicas().to_vec();
+    replicas.retain(|node| survivors.contains(node));
+    if replicas.len() == queue.replicas().len() {
+        return Ok(());
     }
+
+    if replicas.is_empty() {
+        mark_lost(edit, queue);
+        Ok(())
+    } else if queue.is_sure_quorum(replicas.len()) {
+        let target = MoveTarget {
+            leader: edit.catalog.leader_among(queue, &replicas),
+            replicas,
+            wish: queue.wish().clone(),
+        };
+        moves::start_move(edit, queue.group, target)
+    } else {
+        force_queue_recovery(edit, queue.group, &replicas, queue.recovery_epoch())
+    }
+}
+
+/// Marks a queue as lost: no node starts a replica of it, even if a node rejoins under its old
+/// name. An ended queue is removed instead.
+fn mark_lost(edit: &mut Edit<'_>, queue: &Queue) {
+    if queue.is_ended() {
+        edit.remove_queue(queue.group);
+        return;
+    }
+
     let placement = Placement::Replicated {
         replicas: queue.replicas().to_vec(),
         leader: 0,
@@ -318,11 +324,11 @@ fn lose_queue(edit: &mut Edit<'_>, queue: &Queue) {
         recovery_epoch: edit.id,
         wish: queue.wish().clone(),
     };
-    edit.place_queue(queue.group, placement);
+    edit.set_placement(queue.group, placement);
 }
 
-/// Applies a forced recovery of one queue from its surviving replicas. Does nothing if the queue
-/// does not exist.
+/// Applies a forced recovery of one queue from its surviving replicas, which are in the recovery
+/// epoch `known_epoch`. Does nothing if the queue does not exist.
 pub(super) fn force_queue_recovery(
     edit: &mut Edit<'_>,
     group: GroupId,
@@ -332,18 +338,18 @@ pub(super) fn force_queue_recovery(
     let Some(queue) = edit.catalog.queue_by_group(group).cloned() else {
         return Ok(());
     };
+
     let distinct: BTreeSet<NodeId> = survivors.iter().copied().collect();
-    let are_there = survivors.iter().all(|node| queue.replicas().contains(node));
-    if survivors.is_empty()
-        || survivors.len() > SURVIVORS_MAX
-        || distinct.len() < survivors.len()
-        || !are_there
-    {
+    let has_valid_size = (1..=SURVIVORS_MAX).contains(&survivors.len());
+    let has_duplicates = distinct.len() < survivors.len();
+    let are_replicas = survivors.iter().all(|node| queue.replicas().contains(node));
+    if !has_valid_size || has_duplicates || !are_replicas {
         return Err(Refusal::Malformed("one or two of the queue's replicas"));
     }
     if known_epoch != queue.recovery_epoch() {
         return Err(Refusal::AbandonedReplica(queue.resource()));
     }
+
     let placement = Placement::Replicated {
         replicas: survivors.to_vec(),
         leader: edit.catalog.leader_among(&queue, survivors),
@@ -353,6 +359,6 @@ pub(super) fn force_queue_recovery(
         recovery_epoch: edit.id,
         wish: queue.wish().clone(),
     };
-    edit.place_queue(group, placement);
+    edit.set_placement(group, placement);
     Ok(())
 }

@@ -1,10 +1,11 @@
 //! The objects of the metadata: plain data, shared by reference and never changed in place.
 //!
-//! Those that derive `Serialize` are stored as they are: see `codec.rs`.
+//! The types that derive `Serialize` are stored as they are, so the names of their fields and
+//! variants are part of the format: see `codec.rs`.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::{fmt, sync::Arc};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
@@ -15,13 +16,37 @@ use warren_model::types::table::PackedTable;
 use warren_proto::record::{Origin, SessionId};
 use warren_proto::{GroupId, NodeId};
 
-use super::arguments::{Arguments, DeadLetterStrategy, Kind, LeaderLocator, Overflow};
-use super::change::{Bind, DeclareExchange};
+use super::arguments::{self, Arguments, DeadLetterStrategy, Kind, LeaderLocator, Overflow};
 use super::limits::Limits;
 use super::migration::Migration;
 use super::policy::EffectivePolicies;
 use super::refusal::Refusal;
+use super::resource::Resource;
 use crate::auth::PasswordHash;
+
+/// The session number of an inbox's owner. Real sessions are numbered from 1.
+pub(super) const INBOX_SESSION: u64 = 0;
+
+/// The one predeclared exchange to which clients cannot publish.
+pub(super) const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
+
+/// The names and types of the exchanges that every vhost has.
+pub(super) const PREDECLARED: [(&str, exchange::Kind); 7] = [
+    ("", exchange::Kind::Direct),
+    ("amq.direct", exchange::Kind::Direct),
+    ("amq.fanout", exchange::Kind::Fanout),
+    ("amq.headers", exchange::Kind::Headers),
+    ("amq.match", exchange::Kind::Headers),
+    (TRACE_EXCHANGE, exchange::Kind::Topic),
+    ("amq.topic", exchange::Kind::Topic),
+];
+
+/// The type of the predeclared exchange `name`; `None` if `name` is not one of the exchanges that
+/// every vhost has.
+pub fn predeclared(name: &str) -> Option<exchange::Kind> {
+    let (_, kind) = PREDECLARED.iter().find(|(other, _)| *other == name)?;
+    Some(*kind)
+}
 
 /// The size limit for a recent-history exchange's messages. Every newly bound destination gets a
 /// copy of them.
@@ -32,18 +57,25 @@ const HISTORY_BYTES_MAX: u64 = 64 << 20;
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct NodeIncarnation {
+    /// The node's id, which is the same in all its incarnations.
     pub node: NodeId,
+    /// The number of this lifetime of the node's process.
     pub incarnation: u64,
 }
 
 impl NodeIncarnation {
-    /// The owner of the incarnation's inboxes. No connection has this number, so they are locked
-    /// for all.
+    /// The pseudo-session that owns this incarnation's inboxes. No connection has its number, so
+    /// the inboxes are locked for all clients.
     pub fn inbox_owner(self) -> SessionId {
+        self.session(INBOX_SESSION)
+    }
+
+    /// The id of this incarnation's session with the number `id`.
+    pub(super) fn session(self, id: u64) -> SessionId {
         SessionId {
             node: self.node,
             incarnation: self.incarnation,
-            id: 0,
+            id,
         }
     }
 }
@@ -68,14 +100,19 @@ pub enum Placement {
         /// The epoch of the latest forced recovery, whose survivors became the `founders`; 0: there
         /// was none.
         recovery_epoch: u64,
+        /// What operators have asked for this queue's placement.
         wish: Wish,
     },
     /// The queue lives in the memory of one node, and ends with that node's incarnation.
-    Transient { home: NodeIncarnation },
+    Transient {
+        /// The incarnation that hosts the queue.
+        home: NodeIncarnation,
+    },
 }
 
 impl Placement {
-    /// The placement of a new replicated queue.
+    /// The placement of a new replicated queue on `replicas`, with `leader` as its preferred leader
+    /// (0: any).
     pub fn on(replicas: Vec<NodeId>, leader: NodeId) -> Self {
         Self::Replicated {
             replicas,
@@ -87,6 +124,11 @@ impl Placement {
             wish: Wish::default(),
         }
     }
+
+    /// Whether this is a replicated placement with at least one replica.
+    pub(super) fn has_replicas(&self) -> bool {
+        matches!(self, Self::Replicated { replicas, .. } if !replicas.is_empty())
+    }
 }
 
 /// What operators have asked for one queue's placement. The [reconciler](super::reconciler) keeps
@@ -95,23 +137,25 @@ impl Placement {
 pub struct Wish {
     /// The number of replicas; `None`: that of the queue's declaration, or of the configuration.
     pub size: Option<u32>,
-    /// The nodes that are to have no replica.
+    /// The nodes that must not get a replica.
     pub excluded: Vec<NodeId>,
     /// Whether the replicas and the leader stay where they are when a new node gets its share.
     pub is_pinned: bool,
 }
 
-/// What a queue is used for. All but the first are hidden queues, which cannot be looked up by name
-/// or used by clients.
+/// What a queue is used for. With any purpose but `Clients` it is a hidden queue, which cannot be
+/// looked up by name or used by clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Purpose {
+    /// An ordinary queue, which clients can use.
     #[default]
     Clients,
     /// Holds the messages that the delayed exchange of the same name has not routed yet.
     Delays,
     /// Holds the latest messages of the recent-history exchange of the same name.
     History,
-    /// Holds what a protocol keeps for its vhost. Its name says which machine it has.
+    /// Holds what a protocol keeps for its vhost, such as MQTT sessions. The queue's name selects
+    /// its state machine.
     Store,
     /// Was deleted, and holds its dead letters until their targets have them. Another queue may
     /// have its name.
@@ -123,20 +167,25 @@ pub enum Purpose {
 pub struct Queue {
     /// Identifies the queue, even a transient one. Never reused: a redeclared queue gets a new id.
     pub group: GroupId,
+    /// The vhost that contains the queue.
     pub vhost: VhostName,
+    /// The queue's name. Only the queues of clients have unique names within their vhost.
     pub name: QueueName,
+    /// The queue's type: classic, quorum or stream.
     pub kind: Kind,
     /// Whether the queue is durable. Always false for an exclusive queue, whatever the client
     /// declared.
     pub durable: bool,
-    /// The flag as the client sent it, which AMQP 1.0's management node reports.
+    /// The durable flag as the client sent it, which AMQP 1.0's management node reports.
     pub declared_durable: bool,
+    /// Whether the queue is deleted when its last consumer has gone.
     pub auto_delete: bool,
     /// For an exclusive queue, the only connection that may use it. The queue is deleted when that
     /// connection ends.
     pub exclusive_owner: Option<SessionId>,
     /// The declaration's arguments, as the client sent them.
     pub arguments: PackedTable,
+    /// The user policy and the operator policy that apply to the queue.
     pub policies: EffectivePolicies,
     /// The effective settings, merged from `arguments` and `policies`. The queue may not have
     /// applied them yet.
@@ -145,7 +194,9 @@ pub struct Queue {
     pub configured: u64,
     /// Whether `settings` have ever had a dead-letter exchange.
     pub may_have_dead_letters: bool,
+    /// The nodes on which the queue lives.
     pub placement: Placement,
+    /// Whether the queue is an ordinary one, or which kind of hidden queue it is.
     pub purpose: Purpose,
     /// Entries of the queue's log that its replicas must not apply, because they crash on them.
     /// Ascending.
@@ -158,39 +209,34 @@ impl Queue {
     /// A delayed exchange's queue dead-letters due messages, at least once, through the exchange's
     /// own bindings. A recent-history exchange's queue has a length limit and drops its oldest
     /// messages.
-    pub(super) fn of_exchange(exchange: &Exchange, placement: Placement) -> Self {
-        let (purpose, kind, settings) = match exchange.kind {
-            exchange::Kind::RecentHistory => (
-                Purpose::History,
-                Kind::Classic,
-                Arguments {
-                    len_max: Some(exchange::history_len(&exchange.arguments.unpack())),
-                    bytes_max: Some(HISTORY_BYTES_MAX),
-                    ..Arguments::default()
-                },
-            ),
-            _ => (
-                Purpose::Delays,
-                Kind::Quorum,
-                Arguments {
-                    dead_letter_exchange: Some(exchange.name.clone()),
-                    dead_letter_strategy: DeadLetterStrategy::AtLeastOnce,
-                    overflow: Overflow::RejectPublish,
-                    ..Arguments::default()
-                },
-            ),
+    pub(super) fn for_exchange(exchange: &Exchange, placement: Placement) -> Self {
+        let group = exchange.id;
+        let vhost = exchange.vhost.clone();
+        let name = &exchange.name;
+
+        if exchange.kind == exchange::Kind::RecentHistory {
+            let settings = Arguments {
+                len_max: Some(exchange::history_len(&exchange.arguments.unpack())),
+                bytes_max: Some(HISTORY_BYTES_MAX),
+                ..Arguments::default()
+            };
+            return Self::new_hidden(group, vhost, name, Purpose::History, settings, placement);
+        }
+
+        let settings = Arguments {
+            dead_letter_exchange: Some(exchange.name.clone()),
+            dead_letter_strategy: DeadLetterStrategy::AtLeastOnce,
+            overflow: Overflow::RejectPublish,
+            ..Arguments::default()
         };
-        Self::hidden(
-            exchange.id,
-            exchange.vhost.clone(),
-            &exchange.name,
-            (purpose, kind, settings),
-            placement,
-        )
+        Self {
+            kind: Kind::Quorum,
+            ..Self::new_hidden(group, vhost, name, Purpose::Delays, settings, placement)
+        }
     }
 
-    /// A protocol's store.
-    pub(super) fn store(
+    /// The hidden queue that is a protocol's store. `policies` are the vhost's encoded policies.
+    pub(super) fn for_store(
         group: GroupId,
         vhost: VhostName,
         name: &str,
@@ -203,27 +249,23 @@ impl Queue {
             overflow: Overflow::RejectPublish,
             ..Arguments::default()
         };
-        Self::hidden(
-            group,
-            vhost,
-            name,
-            (Purpose::Store, Kind::Classic, settings),
-            placement,
-        )
+        Self::new_hidden(group, vhost, name, Purpose::Store, settings, placement)
     }
 
-    fn hidden(
+    /// A durable classic queue that has `settings`, but no arguments or policies.
+    fn new_hidden(
         group: GroupId,
         vhost: VhostName,
         name: &str,
-        (purpose, kind, settings): (Purpose, Kind, Arguments),
+        purpose: Purpose,
+        settings: Arguments,
         placement: Placement,
     ) -> Self {
         Self {
             group,
             vhost,
             name: name.into(),
-            kind,
+            kind: Kind::Classic,
             durable: true,
             declared_durable: true,
             auto_delete: false,
@@ -252,9 +294,10 @@ impl Queue {
     }
 
     /// Whether this is an inbox: a protocol's queue that passes its messages on to a node's
-    /// sessions. Its name says which machine it has.
+    /// sessions. An inbox's name selects its state machine.
     pub fn is_inbox(&self) -> bool {
-        self.exclusive_owner.is_some_and(|owner| owner.id == 0)
+        self.exclusive_owner
+            .is_some_and(|owner| owner.id == INBOX_SESSION)
     }
 
     /// Whether the queue was deleted, and only hands its dead letters on.
@@ -286,7 +329,8 @@ impl Queue {
         }
     }
 
-    /// The target replicas; empty for a transient queue.
+    /// The nodes on which the queue is to have replicas once a move in progress is done; empty for
+    /// a transient queue.
     pub fn wanted(&self) -> &[NodeId] {
         match &self.placement {
             Placement::Replicated { wanted, .. } if !wanted.is_empty() => wanted,
@@ -295,6 +339,7 @@ impl Queue {
         }
     }
 
+    /// What operators have asked for the queue's placement; nothing for a transient queue.
     pub fn wish(&self) -> &Wish {
         static NONE: Wish = Wish {
             size: None,
@@ -326,9 +371,10 @@ impl Queue {
 
     /// The node that should become the first leader of a new group.
     pub fn first_leader(&self) -> Option<NodeId> {
-        Some(self.preferred_leader())
-            .filter(|leader| *leader != 0)
-            .or_else(|| self.replicas().first().copied())
+        match self.preferred_leader() {
+            0 => self.replicas().first().copied(),
+            leader => Some(leader),
+        }
     }
 
     /// Whether `count` of the queue's replicas are sure to be a quorum. The replicas are known to
@@ -339,7 +385,7 @@ impl Queue {
     }
 
     /// The placement epoch of the move in progress, if any.
-    pub fn moves(&self) -> Option<u64> {
+    pub fn move_epoch(&self) -> Option<u64> {
         match &self.placement {
             Placement::Replicated {
                 wanted,
@@ -371,12 +417,12 @@ impl Queue {
         }
     }
 
-    /// The number under which other queues deduplicate what comes from this one. It changes with a
-    /// forced recovery, because the queue may have lost part of its log and then reuses the numbers
-    /// of messages and dead letters.
+    /// The id under which other queues deduplicate the messages that this queue sends them. It
+    /// changes with a forced recovery, because the queue may have lost part of its log and then
+    /// reuses the numbers of messages and dead letters.
     pub fn source_number(&self, recovery_epoch: u64) -> u64 {
-        let number = (self.group ^ recovery_epoch.rotate_left(32))
-            & !(Origin::FORWARDED | Origin::STORE | Origin::RETRIED);
+        let flag_bits = Origin::FORWARDED | Origin::STORE | Origin::RETRIED;
+        let number = (self.group ^ recovery_epoch.rotate_left(32)) & !flag_bits;
         if self.purpose == Purpose::Store {
             number | Origin::STORE
         } else {
@@ -405,7 +451,7 @@ impl Queue {
         }
     }
 
-    /// The nodes of its replicas, or the one that hosts a transient queue.
+    /// The nodes that hold the queue's replicas, or the one node that hosts a transient queue.
     pub fn nodes(&self) -> &[NodeId] {
         match &self.placement {
             Placement::Replicated { replicas, .. } => replicas,
@@ -413,7 +459,7 @@ impl Queue {
         }
     }
 
-    /// The incarnation that hosts a transient queue.
+    /// The incarnation that hosts a transient queue; `None` for a replicated queue.
     pub fn home(&self) -> Option<NodeIncarnation> {
         match self.placement {
             Placement::Replicated { .. } => None,
@@ -421,13 +467,17 @@ impl Queue {
         }
     }
 
+    /// Whether the queue lives on a single node without a log, instead of being replicated.
     #[inline]
     pub fn is_transient(&self) -> bool {
         self.home().is_some()
     }
 
-    /// Checks that `session` may use the queue. An exclusive queue refuses all sessions but its
-    /// owner (405).
+    /// Checks that `session` may use the queue.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::Locked`] (405) if the queue is exclusive to another session.
     pub fn check_access(&self, session: SessionId) -> Result<(), Refusal> {
         match self.exclusive_owner {
             Some(owner) if owner != session => Err(Refusal::Locked(self.resource())),
@@ -435,6 +485,7 @@ impl Queue {
         }
     }
 
+    /// The queue's name and vhost, as replies and errors print them.
     pub fn resource(&self) -> Resource {
         Resource::queue(&self.vhost, &self.name)
     }
@@ -445,66 +496,44 @@ impl Queue {
 pub struct Exchange {
     /// The exchange's unique id. Never reused: a redeclared exchange gets a new one.
     pub id: u64,
+    /// The vhost that contains the exchange.
     pub vhost: VhostName,
+    /// The exchange's name; empty for the default exchange.
     pub name: ExchangeName,
+    /// The exchange's type, such as direct or topic.
     pub kind: exchange::Kind,
+    /// Whether the exchange survives a restart of the whole cluster.
     pub durable: bool,
+    /// Whether the exchange is deleted when the last binding from it is removed.
     pub auto_delete: bool,
     /// Whether the exchange accepts messages only from other exchanges, not from clients.
     pub internal: bool,
+    /// The declaration's arguments, as the client sent them.
     pub arguments: PackedTable,
+    /// The user policy and the operator policy that apply to the exchange.
     pub policies: EffectivePolicies,
     /// The alternate exchange for unroutable messages, set by an argument or a policy.
     pub alternate: Option<ExchangeName>,
-    /// If the exchange de-duplicates: how its queues remember keys.
+    /// How the exchange's queues remember de-duplication keys; `None` unless the exchange
+    /// de-duplicates.
     pub key_cache: Option<Box<KeyCache>>,
     /// The matcher for the current bindings. Updated copies of this exchange share it.
-    routes: Arc<ArcSwap<Matcher>>,
+    pub(super) routes: Arc<ArcSwap<Matcher>>,
 }
 
 impl Exchange {
-    pub(super) fn new(id: u64, kind: exchange::Kind, declare: DeclareExchange) -> Self {
-        let DeclareExchange {
-            vhost,
-            name,
-            durable,
-            auto_delete,
-            internal,
-            arguments,
-            ..
-        } = declare;
-        let alternate = super::arguments::alternate_exchange(&arguments);
-        let key_cache = kind.key_cache(&arguments).map(Box::new);
-        let routes = Arc::new(ArcSwap::from_pointee(Matcher::new(kind, &arguments)));
-        let arguments = PackedTable::from(&arguments);
-        let policies = EffectivePolicies::default();
-        Self {
-            id,
-            vhost,
-            name,
-            kind,
-            durable,
-            auto_delete,
-            internal,
-            arguments,
-            policies,
-            alternate,
-            key_cache,
-            routes,
-        }
-    }
-
     /// A copy of the exchange with its policies replaced by `policies`.
     pub(super) fn with_policies(&self, policies: EffectivePolicies) -> Self {
-        let own = super::arguments::alternate_exchange(&self.arguments.unpack());
+        let from_arguments = arguments::alternate_exchange(&self.arguments.unpack());
         Self {
-            alternate: own.or_else(|| policies.alternate_exchange()),
+            alternate: from_arguments.or_else(|| policies.alternate_exchange()),
             policies,
             ..self.clone()
         }
     }
 
-    /// The type that routes its messages: see [`exchange::Kind::matching`].
+    /// The exchange type by whose rules messages are matched. It differs from `kind` only for a
+    /// delayed exchange, which names that type in an argument.
     pub fn matching(&self) -> exchange::Kind {
         if self.kind == exchange::Kind::Delayed {
             self.kind.matching(&self.arguments.unpack())
@@ -519,6 +548,8 @@ impl Exchange {
         self.routes.load_full()
     }
 
+    /// Calls `read` with the current routes. Unlike [`Exchange::routes`], this does not touch their
+    /// reference count.
     pub(super) fn with_routes<T>(&self, read: impl FnOnce(&Matcher) -> T) -> T {
         read(&self.routes.load())
     }
@@ -529,25 +560,24 @@ impl Exchange {
     }
 
     /// The group of the exchange's hidden queue, if its type has one.
-    pub fn own_group(&self) -> Option<GroupId> {
+    pub fn hidden_queue_group(&self) -> Option<GroupId> {
         self.kind.keeps_messages().then_some(self.id)
     }
 
     /// The group of a delayed exchange's hidden queue.
     pub fn delay_group(&self) -> Option<GroupId> {
-        self.own_group()
-            .filter(|_| self.kind == exchange::Kind::Delayed)
+        (self.kind == exchange::Kind::Delayed).then_some(self.id)
     }
 
     /// The group of a recent-history exchange's hidden queue.
     #[inline]
     pub fn history_group(&self) -> Option<GroupId> {
-        self.own_group()
-            .filter(|_| self.kind == exchange::Kind::RecentHistory)
+        (self.kind == exchange::Kind::RecentHistory).then_some(self.id)
     }
 
-    /// Whether messages with the same routing key may go to different targets, or need different
-    /// things said to them.
+    /// Whether two messages with the same routing key may be routed differently: to other targets,
+    /// or with other de-duplication keys. A route through such an exchange cannot be cached by its
+    /// key.
     #[inline]
     pub fn uses_more_than_the_key(&self) -> bool {
         self.kind.keeps_messages()
@@ -555,6 +585,7 @@ impl Exchange {
             || self.with_routes(Matcher::uses_more_than_the_key)
     }
 
+    /// The exchange's name and vhost, as replies and errors print them.
     pub fn resource(&self) -> Resource {
         Resource::exchange(&self.vhost, &self.name)
     }
@@ -573,11 +604,14 @@ impl fmt::Debug for Exchange {
 /// The receiving end of a binding, by name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Destination {
+    /// A queue in the binding's vhost.
     Queue(QueueName),
+    /// An exchange in the binding's vhost, which routes the message further.
     Exchange(ExchangeName),
 }
 
 impl Destination {
+    /// The name of the queue or exchange.
     pub fn name(&self) -> &str {
         match self {
             Self::Queue(name) => name,
@@ -597,12 +631,17 @@ impl Destination {
 /// A binding. It is identified by its source, destination, routing key and arguments.
 #[derive(Clone, Debug)]
 pub struct Binding {
+    /// The vhost of both the source and the destination.
     pub vhost: VhostName,
+    /// The exchange whose messages the binding routes.
     pub source: ExchangeName,
+    /// The queue or exchange that gets the matching messages.
     pub destination: Destination,
     /// The destination in the form that routing uses: a queue's group id or an exchange's name.
     pub target: Target,
+    /// The binding key, which the source interprets according to its type.
     pub routing_key: RoutingKey,
+    /// The binding's arguments, such as the headers that a headers exchange matches.
     pub arguments: PackedTable,
     /// For a consistent hash exchange: later bindings have greater numbers. Otherwise 0.
     pub number: u64,
@@ -611,51 +650,40 @@ pub struct Binding {
 }
 
 impl Binding {
+    /// The binding's sort key among the bindings of an exchange of type `kind`.
+    ///
     /// As in RabbitMQ, a modulus hash exchange orders its targets by name, exchanges first, and a
     /// consistent hash exchange by the time of their bindings.
     pub fn rank(&self, kind: exchange::Kind) -> exchange::Rank {
-        match kind == exchange::Kind::ModulusHash {
-            true => exchange::Rank(
-                matches!(self.target, Target::Queue(_)).into(),
-                Some(self.destination.name().into()),
-            ),
-            false => exchange::Rank(self.number, None),
+        if kind != exchange::Kind::ModulusHash {
+            return exchange::Rank(self.number, None);
         }
-    }
 
-    /// What a change needs to create or to delete this binding.
-    pub fn to_bind(&self) -> Bind {
-        let Self {
-            vhost,
-            source,
-            destination,
-            routing_key,
-            arguments,
-            ..
-        } = self.clone();
-        Bind {
-            vhost,
-            source,
-            destination,
-            routing_key,
-            arguments: arguments.unpack(),
-            session: SessionId::SYSTEM,
-        }
+        let exchanges_first = match self.target {
+            Target::Exchange(_) => 0,
+            Target::Queue(_) => 1,
+        };
+        exchange::Rank(exchanges_first, Some(self.destination.name().into()))
     }
 }
 
-/// A vhost's own attributes. The view lists its contents.
+/// A vhost's own attributes. The catalog lists its contents.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vhost {
+    /// The vhost's name, such as `/`.
     pub name: VhostName,
+    /// Free text for operators.
     pub description: String,
+    /// Labels for operators.
     pub tags: Vec<String>,
     /// The type of durable, non-exclusive queues that are declared without one; empty: classic.
     pub default_queue_type: String,
     /// Whether the vhost is protected from deletion.
     pub is_protected: bool,
+    /// The limits on the vhost's connections and queues.
     pub limits: Limits,
-    /// Set if the vhost moves in from another broker, or has done so.
+    /// The record of the vhost's migration from another broker, running or finished; `None` if it
+    /// never had one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<Box<Migration>>,
 }
@@ -663,6 +691,7 @@ pub struct Vhost {
 /// A user account.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
+    /// The name with which the user logs in.
     pub name: UserName,
     /// The user's password hash; `None` disables password login.
     #[serde(with = "super::codec::password")]
@@ -670,10 +699,12 @@ pub struct User {
     /// The user's tags, such as `administrator`, `monitoring` or `impersonator`. They grant rights
     /// beyond the per-vhost permissions.
     pub tags: Vec<String>,
+    /// The limits on the user's connections and channels.
     pub limits: Limits,
     /// The id of the change that set the password. Console tokens are bound to it, so an old token
     /// stays invalid even if an import brings its password hash back.
     pub password_epoch: u64,
+    /// The user's console tokens that were revoked before they expired.
     pub revoked_tokens: RevokedTokens,
 }
 
@@ -686,17 +717,19 @@ impl RevokedTokens {
 
     /// Every token with an id below this one is revoked.
     pub fn floor(&self) -> u64 {
-        self.0
-            .first()
-            .copied()
-            .filter(|_| self.0.len() >= Self::LEN_MAX)
-            .unwrap_or(0)
+        if self.0.len() < Self::LEN_MAX {
+            return 0;
+        }
+        self.0.first().copied().unwrap_or(0)
     }
 
+    /// Whether the token with this id is revoked.
     pub fn contains(&self, token: u64) -> bool {
         token < self.floor() || self.0.contains(&token)
     }
 
+    /// Revokes a token. If the set is full, its lowest id is dropped; that id stays revoked,
+    /// because it is below the floor.
     pub(super) fn insert(&mut self, token: u64) {
         self.0.insert(token);
         if self.0.len() > Self::LEN_MAX {
@@ -709,18 +742,22 @@ impl User {
     /// The hash to compare `password` with. `None` if the user has no password or `password` is
     /// empty.
     pub fn hash_for(&self, password: &[u8]) -> Option<&PasswordHash> {
-        self.password.as_ref().filter(|_| !password.is_empty())
+        if password.is_empty() {
+            return None;
+        }
+        self.password.as_ref()
     }
 
-    /// Whether `password` is this user's. Some hash algorithms are slow: see the session's
-    /// `Passwords`.
+    /// Whether `password` is this user's. This can block for long, because some hash algorithms are
+    /// slow on purpose.
     pub fn verify_password(&self, password: &[u8]) -> bool {
         self.hash_for(password)
             .is_some_and(|hash| hash.verify(password))
     }
 
+    /// Whether the user has this tag, such as `administrator`.
     pub fn has_tag(&self, tag: &str) -> bool {
-        self.tags.iter().any(|own| own == tag)
+        self.tags.iter().any(|candidate| candidate == tag)
     }
 }
 
@@ -731,14 +768,16 @@ pub struct Node {
     pub process: NodeIncarnation,
     /// Whether the node's latest incarnation is considered alive.
     pub live: bool,
-    /// The id of the command since which this incarnation knows the cluster to have been up
-    /// continuously. A transient exchange is deleted once its id is below the `since` of every live
-    /// node.
+    /// The id of the command from which on this incarnation knows that the cluster has been up
+    /// without a break. A transient exchange is deleted once its id is below the `since` of every
+    /// live node.
     pub since: u64,
+    /// The node's name, which is unique in the cluster.
     pub name: String,
+    /// The address at which other nodes reach this one.
     pub address: String,
-    /// The nodes of one zone may fail together. Empty: the node has named none, and is taken to
-    /// fail alone.
+    /// The node's failure domain: the nodes of one zone may fail together. Empty: the node has
+    /// named no zone, and is assumed to fail alone.
     pub zone: String,
     /// Whether the node has yet to get its share of the replicas and leaders: it has joined an
     /// existing cluster, or its replicas were replaced.
@@ -757,15 +796,23 @@ pub struct Node {
     pub version: u16,
     /// This incarnation's sessions with numbers below this one have ended.
     pub sessions_from: u64,
-    /// The hosts and ports at which clients reach this incarnation, by the names of those listeners
-    /// whose protocol tells them.
+    /// The host and port at which clients reach this incarnation, by the name of the listener. Only
+    /// listeners whose protocol tells clients where to connect have an entry.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub advertised: BTreeMap<String, (String, u16)>,
+}
+
+impl Node {
+    /// Whether the node has ever come up. A node that has only joined has the incarnation 0.
+    pub(super) fn has_started(&self) -> bool {
+        self.process.incarnation > 0
+    }
 }
 
 /// A node that was removed for good.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forgotten {
+    /// The name that the node had.
     pub name: String,
     /// The node's data directories with ids up to this one are banned. The node may rejoin with a
     /// newer directory.
@@ -774,34 +821,15 @@ pub struct Forgotten {
     pub at: u64,
 }
 
-/// How replies and errors name a queue or an exchange: `queue 'q' in vhost '/'`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Resource {
-    kind: &'static str,
-    vhost: VhostName,
-    name: Arc<str>,
-}
-
-impl Resource {
-    pub fn queue(vhost: &str, name: &str) -> Self {
-        Self {
-            kind: "queue",
-            vhost: vhost.into(),
-            name: name.into(),
-        }
-    }
-
-    pub fn exchange(vhost: &str, name: &str) -> Self {
-        Self {
-            kind: "exchange",
-            vhost: vhost.into(),
-            name: name.into(),
-        }
-    }
-}
-
-impl fmt::Display for Resource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} '{}' in vhost '{}'", self.kind, self.name, self.vhost)
-    }
+/// What the event `connection.closed` says about a connection whose own node cannot report it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrackedConnection {
+    /// The connection's name in listings and events.
+    pub name: String,
+    /// The user who has logged in on the connection.
+    pub user: UserName,
+    /// The vhost that the connection has opened.
+    pub vhost: VhostName,
+    /// The client properties by which applications recognize the client.
+    pub properties: Vec<(String, String)>,
 }

@@ -3,14 +3,51 @@
 
 use std::collections::BTreeMap;
 
-use warren_model::name::ExchangeName;
+use serde::{Deserialize, Serialize};
+use warren_model::name::{ExchangeName, UserName, VhostName};
 use warren_model::pattern::{self, Pattern};
 
 use super::refusal::Refusal;
 pub use crate::auth::Access;
 use crate::auth::{Device, key_word};
 
+// The variables that a topic permission may contain.
 const CLIENT_ID: &str = "{client_id}";
+const USERNAME: &str = "{username}";
+const VHOST: &str = "{vhost}";
+
+/// A regular expression that matches nothing.
+const MATCHES_NOTHING: &str = "(?!)";
+
+/// A user's permissions in a vhost, as they are submitted and stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetPermissions {
+    /// The user who gets the permissions.
+    pub user: UserName,
+    /// The vhost in which the permissions apply.
+    pub vhost: VhostName,
+    /// The regular expression for the names that the user may [configure](Access::Configure).
+    pub configure: String,
+    /// The regular expression for the names that the user may [write](Access::Write) to.
+    pub write: String,
+    /// The regular expression for the names that the user may [read](Access::Read) from.
+    pub read: String,
+}
+
+/// The routing keys that a user may use with a topic exchange, as they are submitted and stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetTopicPermission {
+    /// The user who gets the permission.
+    pub user: UserName,
+    /// The vhost of the exchange.
+    pub vhost: VhostName,
+    /// The topic exchange to which the permission applies.
+    pub exchange: ExchangeName,
+    /// The regular expression for the routing keys with which the user may publish.
+    pub write: String,
+    /// The regular expression for the routing keys with which the user may bind to the exchange.
+    pub read: String,
+}
 
 /// Permissions of one user in one vhost.
 #[derive(Clone, Debug)]
@@ -38,6 +75,7 @@ impl Expression {
         }
     }
 
+    /// Refuses an expression that does not compile.
     fn check(&self) -> Result<(), Refusal> {
         if self.pattern.is_some() {
             Ok(())
@@ -65,10 +103,14 @@ impl Permission {
     }
 
     /// Checks that all three regular expressions are valid. Called before a change is proposed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::InvalidPattern`] with the first invalid expression.
     pub fn check(&self) -> Result<(), Refusal> {
-        [&self.configure, &self.write, &self.read]
-            .into_iter()
-            .try_for_each(Expression::check)
+        self.configure.check()?;
+        self.write.check()?;
+        self.read.check()
     }
 
     /// Whether `access` to the queue or exchange `name` is granted. The default exchange is checked
@@ -102,39 +144,26 @@ impl TopicPermission {
     /// Compiles the write and read expressions, in which `{username}` and `{vhost}` stand for the
     /// user's and the vhost's name. Accepts invalid ones; [`TopicPermission::check`] reports them.
     pub fn new(user: &str, vhost: &str, write: &str, read: &str) -> Self {
-        Self::filled(user, vhost, None, [write, read])
+        let variables = Variables::new(user, vhost, None);
+        Self {
+            write: variables.compile(write),
+            read: variables.compile(read),
+        }
     }
 
-    /// Without a device, `{client_id}` is not expanded.
-    fn filled(user: &str, vhost: &str, device: Option<&Device>, texts: [&str; 2]) -> Self {
-        let escapes = device.is_some_and(|device| device.escapes);
-        let word = |name| {
-            key_word(name, escapes).map_or_else(|| "(?!)".into(), |word| pattern::escape(&word))
-        };
-        let client_id = device.map_or_else(|| CLIENT_ID.into(), |device| word(&device.client_id));
-        let [write, read] = texts.map(|text| {
-            let fill = |part: &str| {
-                part.replace("{username}", &word(user))
-                    .replace("{vhost}", &word(vhost))
-            };
-            let filled = text
-                .split(CLIENT_ID)
-                .map(fill)
-                .collect::<Vec<_>>()
-                .join(&client_id);
-            Expression {
-                text: text.to_owned(),
-                ..Expression::new(&filled)
-            }
-        });
-        Self { write, read }
+    /// Whether the write or the read expression contains `variable`.
+    fn has_variable(&self, variable: &str) -> bool {
+        self.write.text.contains(variable) || self.read.text.contains(variable)
     }
 
     /// Checks that both regular expressions are valid. Called before a change is proposed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::InvalidPattern`] with the first invalid expression.
     pub fn check(&self) -> Result<(), Refusal> {
-        [&self.write, &self.read]
-            .into_iter()
-            .try_for_each(Expression::check)
+        self.write.check()?;
+        self.read.check()
     }
 
     /// The expression's original text, with its variables unexpanded.
@@ -154,59 +183,109 @@ impl TopicPermission {
     }
 }
 
+/// The regular expressions that replace the variables of a topic permission.
+struct Variables {
+    username: String,
+    vhost: String,
+    client_id: String,
+}
+
+impl Variables {
+    /// The replacements for a user's client. Without a `device`, `{client_id}` stays as it is.
+    fn new(user: &str, vhost: &str, device: Option<&Device>) -> Self {
+        let escapes = device.is_some_and(|device| device.escapes);
+        let client_id = match device {
+            Some(device) => name_as_regex(&device.client_id, escapes),
+            None => CLIENT_ID.to_owned(),
+        };
+        Self {
+            username: name_as_regex(user, escapes),
+            vhost: name_as_regex(vhost, escapes),
+            client_id,
+        }
+    }
+
+    /// Compiles `text` with its variables replaced. The expression keeps the original text.
+    fn compile(&self, text: &str) -> Expression {
+        // Split first, so that a name that contains `{client_id}` is not expanded again.
+        let parts: Vec<String> = text
+            .split(CLIENT_ID)
+            .map(|part| {
+                part.replace(USERNAME, &self.username)
+                    .replace(VHOST, &self.vhost)
+            })
+            .collect();
+        let expanded = parts.join(&self.client_id);
+        Expression {
+            text: text.to_owned(),
+            ..Expression::new(&expanded)
+        }
+    }
+}
+
+/// The regular expression that matches exactly `name` as it appears in a routing key. It matches
+/// nothing if `name` has a wildcard.
+fn name_as_regex(name: &str, escapes: bool) -> String {
+    match key_word(name, escapes) {
+        Some(word) => pattern::escape(&word),
+        None => MATCHES_NOTHING.to_owned(),
+    }
+}
+
 /// A user's topic permissions in a vhost. An exchange without an entry allows any routing key.
 #[derive(Clone, Debug, Default)]
-pub struct TopicPermissions(pub(super) BTreeMap<ExchangeName, TopicPermission>);
+pub struct TopicPermissions {
+    pub(super) by_exchange: BTreeMap<ExchangeName, TopicPermission>,
+}
 
 impl TopicPermissions {
     /// Whether the user may publish or bind to the topic exchange with this routing key.
     pub fn allows(&self, access: Access, exchange: &str, routing_key: &str) -> bool {
-        let permission = self.0.get(exchange);
+        let permission = self.by_exchange.get(exchange);
         permission.is_none_or(|permission| permission.allows(access, routing_key))
     }
 
-    /// Whether the user may publish with every routing key. Only the usual expressions for that are
-    /// recognized.
+    /// Whether the user may publish to `exchange` with every routing key. Of the expressions that
+    /// match everything, only the usual spellings of `.*` are recognized.
     pub fn allows_any_key(&self, exchange: &str) -> bool {
-        let is_any = |text: &str| matches!(text.trim_start_matches('^'), ".*" | ".*$");
-        self.0
-            .get(exchange)
-            .is_none_or(|permission| is_any(&permission.write.text))
+        let Some(permission) = self.by_exchange.get(exchange) else {
+            return true;
+        };
+        matches!(permission.write.text.trim_start_matches('^'), ".*" | ".*$")
     }
 
-    /// The permissions of one of the user's devices; `None` if they are those of any client.
+    /// These permissions with their variables expanded for one of the user's devices. Returns
+    /// `None` if the device makes no difference, so that the caller can share `self`.
     pub fn of_client(&self, user: &str, vhost: &str, device: &Device) -> Option<Self> {
-        fn texts(permission: &TopicPermission) -> [&str; 2] {
-            [&permission.write.text, &permission.read.text]
+        let is_escaped = |name| key_word(name, device.escapes) != key_word(name, false);
+        let depends_on_device = self.has_variable(CLIENT_ID)
+            || (is_escaped(user) && self.has_variable(USERNAME))
+            || (is_escaped(vhost) && self.has_variable(VHOST));
+        if !depends_on_device {
+            return None;
         }
-        let fill = |known| TopicPermission::filled(user, vhost, Some(device), texts(known));
-        let differs = |name| key_word(name, device.escapes) != key_word(name, false);
-        let variables = [
-            (CLIENT_ID, true),
-            ("{username}", differs(user)),
-            ("{vhost}", differs(vhost)),
-        ];
-        let has_variable = variables.iter().any(|(name, differs)| {
-            *differs
-                && self
-                    .0
-                    .values()
-                    .flat_map(texts)
-                    .any(|text| text.contains(name))
-        });
-        has_variable.then(|| {
-            Self(
-                self.0
-                    .iter()
-                    .map(|(exchange, known)| (exchange.clone(), fill(known)))
-                    .collect(),
-            )
-        })
+
+        let variables = Variables::new(user, vhost, Some(device));
+        let mut by_exchange = BTreeMap::new();
+        for (exchange, permission) in &self.by_exchange {
+            let expanded = TopicPermission {
+                write: variables.compile(&permission.write.text),
+                read: variables.compile(&permission.read.text),
+            };
+            by_exchange.insert(exchange.clone(), expanded);
+        }
+        Some(Self { by_exchange })
+    }
+
+    fn has_variable(&self, variable: &str) -> bool {
+        self.by_exchange
+            .values()
+            .any(|permission| permission.has_variable(variable))
     }
 
     /// Each exchange with its topic permission, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&ExchangeName, &TopicPermission)> {
-        self.0.iter()
+        self.by_exchange.iter()
     }
 }
 

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use warren_proto::NodeId;
 
-use super::arguments::{Kind, LeaderLocator};
+use super::arguments::{Arguments, Kind, LeaderLocator};
+use super::catalog::Catalog;
 use super::change::DeclareQueue;
-use super::nodes::recovery_epoch_of;
+use super::cluster_id::recovery_epoch_of;
 use super::objects::{Placement, Queue};
-use super::view::Catalog;
 
 /// Chooses a new queue's replicas, preferred leader first. The local node comes first. Then nodes
 /// are preferred whose zone has room, then live ones, then those whose zone has the fewest of the
@@ -24,128 +24,150 @@ pub fn place(
     members: &[NodeId],
     group_size: usize,
 ) -> Vec<NodeId> {
-    // Skip nodes that have joined but never started: they may never come up.
-    let known = catalog
-        .nodes()
-        .filter(|(_, node)| node.process.incarnation > 0)
-        .map(|(node, _)| node);
-    let told = live.iter().chain(members).copied();
-    let mut nodes: BTreeSet<NodeId> = known.chain(told).chain([local]).collect();
-    nodes.retain(|node| catalog.may_come_up(*node));
-    let nodes = Vec::from_iter(nodes);
-    let choose = |zone_max| {
-        let mut chosen = Vec::new();
-        while chosen.len() < group_size.max(1) {
-            let next = nodes
-                .iter()
-                .copied()
-                .filter(|node| !chosen.contains(node))
-                .min_by_key(|node| {
-                    let in_zone = catalog.count_in_zone_of(*node, &chosen);
-                    (
-                        *node != local,
-                        in_zone >= zone_max,
-                        !live.contains(node),
-                        in_zone,
-                        catalog.load(*node).replicas,
-                    )
-                });
-            let Some(next) = next else { break };
-            chosen.push(next);
-        }
-        chosen
-    };
-    let spread = choose(catalog.zone_max_among(&nodes, group_size));
-    let is_up = |node: &&NodeId| **node == local || live.contains(node);
-    // The queue must work at once. The reconciler spreads it when the other zones are back.
-    if 2 * spread.iter().filter(is_up).count() > spread.len() {
-        spread
-    } else {
-        choose(usize::MAX)
+    let mut candidates: BTreeSet<NodeId> = catalog.started_nodes().collect();
+    candidates.extend(live);
+    candidates.extend(members);
+    candidates.insert(local);
+    candidates.retain(|node| catalog.may_come_up(*node));
+    let candidates: Vec<NodeId> = candidates.into_iter().collect();
+
+    let zone_max = catalog.zone_max_among(&candidates, group_size);
+    let replicas = choose_replicas(catalog, &candidates, local, live, group_size, zone_max);
+    let up_count = replicas
+        .iter()
+        .filter(|node| **node == local || live.contains(node))
+        .count();
+    if 2 * up_count > replicas.len() {
+        return replicas;
     }
+
+    // The queue must work at once, so ignore the limit for a zone. The reconciler spreads the queue
+    // when the other zones are back.
+    choose_replicas(catalog, &candidates, local, live, group_size, usize::MAX)
+}
+
+/// Picks up to `group_size` of the sorted `candidates`, one by one, by the preferences of
+/// [`place`]. A zone has room while it has fewer than `zone_max` of the replicas.
+fn choose_replicas(
+    catalog: &Catalog,
+    candidates: &[NodeId],
+    local: NodeId,
+    live: &[NodeId],
+    group_size: usize,
+    zone_max: usize,
+) -> Vec<NodeId> {
+    let mut chosen = Vec::new();
+    while chosen.len() < group_size.max(1) {
+        // The lowest rank is the best, and `false` sorts before `true`.
+        let rank = |node: &NodeId| {
+            let is_remote = *node != local;
+            let replicas_in_zone = catalog.count_in_zone_of(*node, &chosen);
+            let is_zone_full = replicas_in_zone >= zone_max;
+            let is_down = !live.contains(node);
+            let load = catalog.load(*node).replicas;
+            (is_remote, is_zone_full, is_down, replicas_in_zone, load)
+        };
+        let remaining = candidates
+            .iter()
+            .copied()
+            .filter(|node| !chosen.contains(node));
+        let Some(best) = remaining.min_by_key(rank) else {
+            break;
+        };
+        chosen.push(best);
+    }
+    chosen
+}
+
+/// The largest number of `size` replicas that can fail while the others remain a majority.
+pub(super) fn tolerated_failures(size: usize) -> usize {
+    size.saturating_sub(1) / 2
 }
 
 impl Catalog {
-    /// Whether a replica on this node can ever start. A forced recovery also abandons the founders
-    /// that had not registered in the survivors' metadata, although it cannot forget them.
+    /// The members that have come up at least once. One that has only joined may never come up.
+    fn started_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes()
+            .filter(|(_, node)| node.has_started())
+            .map(|(id, _)| id)
+    }
+
+    /// Whether a replica on this node can ever start.
     fn may_come_up(&self, node: NodeId) -> bool {
-        self.node(node).is_some()
-            || !(self.is_gone(node) || recovery_epoch_of(self.cluster_id()) > 0)
+        if self.node(node).is_some() {
+            return true;
+        }
+        // A forced recovery also abandons the founders that had not registered in the survivors'
+        // metadata, although it cannot forget them.
+        let was_recovered = recovery_epoch_of(self.cluster_id()) > 0;
+        !self.is_gone(node) && !was_recovered
     }
 
     /// The node's zone, if it has named one.
     pub fn zone(&self, node: NodeId) -> Option<&str> {
-        self.node(node)
-            .map(|known| known.zone.as_str())
-            .filter(|zone| !zone.is_empty())
+        let zone = self.node(node)?.zone.as_str();
+        if zone.is_empty() { None } else { Some(zone) }
     }
 
-    /// How many of `nodes` fail if the zone of `node` does.
+    /// How many of `nodes` fail if the zone of `node` does. A node without a zone fails alone.
     pub fn count_in_zone_of(&self, node: NodeId, nodes: &[NodeId]) -> usize {
-        let zone = self.zone(node);
-        nodes
-            .iter()
-            .filter(|other| **other == node || (zone.is_some() && self.zone(**other) == zone))
-            .count()
+        let nodes = nodes.iter().copied();
+        match self.zone(node) {
+            Some(zone) => nodes
+                .filter(|other| self.zone(*other) == Some(zone))
+                .count(),
+            None => nodes.filter(|other| *other == node).count(),
+        }
     }
 
-    /// How many of `size` replicas one zone may have: so few that the others are a majority, or as
-    /// few as `nodes` allow.
+    /// How many of `size` replicas one zone may have: so few that the others are a majority, or, if
+    /// `nodes` have too few zones for that, as few as they allow.
     fn zone_max_among(&self, nodes: &[NodeId], size: usize) -> usize {
-        let mut ranks = Vec::from_iter(
-            (0..nodes.len()).map(|at| self.count_in_zone_of(nodes[at], &nodes[..=at])),
-        );
-        ranks.sort_unstable();
-        ranks
-            .into_iter()
-            .take(size)
-            .next_back()
-            .unwrap_or(1)
-            .max(size.saturating_sub(1) / 2)
+        // Number the nodes within each zone from 1. The most even spread takes the nodes with the
+        // lowest numbers, and the highest number that it takes is the size of its fullest zone.
+        let mut numbers_in_zone: Vec<usize> = (0..nodes.len())
+            .map(|index| self.count_in_zone_of(nodes[index], &nodes[..=index]))
+            .collect();
+        numbers_in_zone.sort_unstable();
+        numbers_in_zone.truncate(size);
+        let fullest_zone = numbers_in_zone.last().copied().unwrap_or(1);
+
+        fullest_zone.max(tolerated_failures(size))
     }
 
-    /// The same for an existing queue. Nodes that are down count, so that the failure of a zone
-    /// gives no other one a majority.
+    /// How many of an existing queue's `size` replicas one zone may have, if the queue must avoid
+    /// the `excluded` nodes. Nodes that are down count, so that the failure of a zone gives no
+    /// other one a majority.
     pub(super) fn zone_replicas_max(&self, excluded: &[NodeId], size: usize) -> usize {
-        let started = self
-            .nodes()
-            .filter(|(_, known)| known.process.incarnation > 0)
-            .map(|(node, _)| node);
-        self.zone_max_among(
-            &Vec::from_iter(started.filter(|node| !excluded.contains(node))),
-            size,
-        )
+        let nodes: Vec<NodeId> = self
+            .started_nodes()
+            .filter(|node| !excluded.contains(node))
+            .collect();
+        self.zone_max_among(&nodes, size)
     }
 
-    /// The best of the `usable` nodes for a replica beside `others`, in a group that is to have
-    /// `size` replicas.
+    /// The best of the `usable` nodes for one more replica beside `replicas`, in a group that is to
+    /// have `size`. That is the least loaded node in the emptiest zone that has room.
     pub(super) fn spare_node(
         &self,
         excluded: &[NodeId],
-        others: &[NodeId],
+        replicas: &[NodeId],
         size: usize,
         usable: &[NodeId],
     ) -> Option<NodeId> {
         let zone_max = self.zone_replicas_max(excluded, size);
-        let free = usable
+        let replicas_in_zone = |node: NodeId| self.count_in_zone_of(node, replicas);
+        usable
             .iter()
-            .filter(|node| !others.contains(node) && !excluded.contains(node));
-        let ranked = free.map(|node| {
-            (
-                self.count_in_zone_of(*node, others),
-                self.load(*node).replicas,
-                *node,
-            )
-        });
-        ranked
-            .filter(|(in_zone, ..)| *in_zone < zone_max)
-            .min()
-            .map(|(.., node)| node)
+            .copied()
+            .filter(|node| !replicas.contains(node) && !excluded.contains(node))
+            .filter(|node| replicas_in_zone(*node) < zone_max)
+            .min_by_key(|node| (replicas_in_zone(*node), self.load(*node).replicas, *node))
     }
 
-    /// `replicas` with as many of the `usable` nodes as a queue needs for `size` replicas, and as
-    /// its zones allow.
-    pub fn filled(
+    /// Adds `usable` nodes that are not `excluded` to `replicas` until there are `size`, as far as
+    /// the zones allow, and returns the result.
+    pub fn grow_replicas(
         &self,
         excluded: &[NodeId],
         mut replicas: Vec<NodeId>,
@@ -161,15 +183,13 @@ impl Catalog {
     }
 
     /// The queue's preferred leader if it is among `replicas`, or else the live one of them that
-    /// leads the fewest queues.
+    /// leads the fewest queues. 0 if `replicas` is empty.
     pub fn leader_among(&self, queue: &Queue, replicas: &[NodeId]) -> NodeId {
-        let is_live = |node| self.node(node).is_some_and(|known| known.live);
+        // The lowest rank is the best, and `false` sorts before `true`.
         let rank = |node: &NodeId| {
-            (
-                *node != queue.preferred_leader(),
-                !is_live(*node),
-                self.load(*node).leaders,
-            )
+            let is_other_leader = *node != queue.preferred_leader();
+            let is_down = self.node(*node).is_none_or(|member| !member.live);
+            (is_other_leader, is_down, self.load(*node).leaders)
         };
         replicas.iter().copied().min_by_key(rank).unwrap_or(0)
     }
@@ -187,15 +207,10 @@ pub fn place_replicas(
     leader_locator: LeaderLocator,
     declare: &DeclareQueue,
 ) -> Placement {
-    let (size, locator) = requested(catalog, declare);
-    placed(
-        catalog,
-        local,
-        members,
-        lagging,
-        size.unwrap_or(group_size),
-        locator.unwrap_or(leader_locator),
-    )
+    let settings = settings_of(catalog, declare);
+    let group_size = settings.group_size.map_or(group_size, |size| size as usize);
+    let leader_locator = settings.leader_locator.unwrap_or(leader_locator);
+    new_placement(catalog, local, members, lagging, group_size, leader_locator)
 }
 
 /// Places the queues of an import. They are all planned before the first one exists, so this keeps
@@ -217,7 +232,9 @@ impl BulkPlacer {
         }
     }
 
-    /// Places the next queue; the parameters are those of [`place_replicas`].
+    /// Places the next queue of an import that the node `local` performs. `members` are the
+    /// cluster's configured members. `group_size` applies unless the queue's arguments or policies
+    /// set it.
     pub fn place(
         &mut self,
         local: NodeId,
@@ -225,29 +242,22 @@ impl BulkPlacer {
         group_size: usize,
         declare: &DeclareQueue,
     ) -> Placement {
-        let catalog = &self.catalog;
-        let (size, locator) = requested(catalog, declare);
-        let size = size.unwrap_or(group_size);
-        let serving = catalog
-            .nodes()
-            .filter(|(id, node)| node.live && !node.draining && !self.lagging.contains(id));
-        // A new cluster imports its definitions before all founders have registered. Those founders
-        // still get their share of leaders, but only of queues with three or more replicas, which
-        // can elect another leader in the meantime.
-        let is_starting = |node: &NodeId| {
-            size >= 3 && catalog.node(*node).is_none() && catalog.may_come_up(*node)
+        let settings = settings_of(&self.catalog, declare);
+        let group_size = settings.group_size.map_or(group_size, |size| size as usize);
+        let leader = if settings.leader_locator == Some(LeaderLocator::ClientLocal) {
+            local
+        } else {
+            self.balanced_leader(local, members, group_size)
+                .unwrap_or(local)
         };
-        let leader = serving
-            .map(|(id, _)| id)
-            .chain(members.iter().copied().filter(is_starting))
-            .min_by_key(|node| (catalog.load(*node).leaders, *node != local, *node))
-            .filter(|_| locator != Some(LeaderLocator::ClientLocal));
-        let placement = placed(
-            catalog,
-            leader.unwrap_or(local),
+
+        // Place the queue as if a client of its leader had declared it.
+        let placement = new_placement(
+            &self.catalog,
+            leader,
             members,
             &self.lagging,
-            size,
+            group_size,
             LeaderLocator::ClientLocal,
         );
         if let Placement::Replicated {
@@ -258,17 +268,42 @@ impl BulkPlacer {
         }
         placement
     }
+
+    /// The node with the fewest leaders among those that can lead a new queue of `group_size`
+    /// replicas. A tie goes to `local`, and then to the lowest id.
+    fn balanced_leader(
+        &self,
+        local: NodeId,
+        members: &[NodeId],
+        group_size: usize,
+    ) -> Option<NodeId> {
+        let catalog = &self.catalog;
+        let serving_nodes = catalog
+            .nodes()
+            .filter(|(id, node)| node.live && !node.draining && !self.lagging.contains(id))
+            .map(|(id, _)| id);
+        let mut candidates: Vec<NodeId> = serving_nodes.collect();
+
+        // A new cluster imports its definitions before all founders have registered. Those founders
+        // still get their share of leaders, but only of queues that can elect another leader in the
+        // meantime.
+        if tolerated_failures(group_size) > 0 {
+            let is_starting =
+                |node: &NodeId| catalog.node(*node).is_none() && catalog.may_come_up(*node);
+            candidates.extend(members.iter().copied().filter(is_starting));
+        }
+
+        candidates
+            .into_iter()
+            .min_by_key(|node| (catalog.load(*node).leaders, *node != local, *node))
+    }
 }
 
-/// The group size and the leader locator, if the queue's arguments or policies set them.
-fn requested(catalog: &Catalog, declare: &DeclareQueue) -> (Option<usize>, Option<LeaderLocator>) {
+/// The settings that a new queue would get from its arguments and policies.
+fn settings_of(catalog: &Catalog, declare: &DeclareQueue) -> Arguments {
     let kind = Kind::of(&declare.arguments);
     let policies = catalog.policies_of_queue(&declare.vhost, kind, &declare.name);
-    let settings = policies.settings(kind, &declare.arguments, catalog.version());
-    (
-        settings.group_size.map(|size| size as usize),
-        settings.leader_locator,
-    )
+    policies.settings(kind, &declare.arguments, catalog.version())
 }
 
 /// Places a hidden queue that a client of `local` declares. The local node leads. Nodes that are
@@ -280,7 +315,7 @@ pub fn place_hidden_queue(
     lagging: &[NodeId],
     group_size: usize,
 ) -> Placement {
-    placed(
+    new_placement(
         catalog,
         local,
         members,
@@ -290,7 +325,8 @@ pub fn place_hidden_queue(
     )
 }
 
-fn placed(
+/// Chooses the replicas and the preferred leader of a new queue that a client of `local` declares.
+fn new_placement(
     catalog: &Catalog,
     local: NodeId,
     members: &[NodeId],

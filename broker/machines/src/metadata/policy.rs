@@ -15,32 +15,36 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::Value;
 use warren_model::name::{ExchangeName, VhostName};
 use warren_model::pattern::Pattern;
 use warren_model::types::Table;
 use warren_proto::version;
 
+pub use super::arguments::keys::Definition;
 use super::arguments::keys::{operator_merge, policy_rule};
 use super::arguments::{Arguments, Kind};
 use super::refusal::Refusal;
 
-pub(super) mod checks;
+mod checks;
 
-pub use self::checks::{check_definition, is_operator_key, is_without_effect};
-
-/// The keys and values of a policy, as a JSON object.
-pub type Definition = Map<String, Value>;
+pub use self::checks::{InvalidDefinition, check_definition, is_operator_key, is_without_effect};
 
 /// The kinds of objects that a policy applies to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplyTo {
+    /// Queues of all types, and exchanges.
     #[default]
     All,
+    /// Queues of all types, including streams.
     Queues,
+    /// Only classic queues.
     ClassicQueues,
+    /// Only quorum queues.
     QuorumQueues,
+    /// Only streams.
     Streams,
+    /// Only exchanges.
     Exchanges,
 }
 
@@ -54,6 +58,7 @@ impl ApplyTo {
         Self::Exchanges,
     ];
 
+    /// The value of `apply-to` in the HTTP API and in definition files.
     pub fn name(self) -> &'static str {
         match self {
             Self::All => "all",
@@ -65,6 +70,7 @@ impl ApplyTo {
         }
     }
 
+    /// Parses a value of `apply-to`; `None` if it is unknown.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL
             .into_iter()
@@ -79,7 +85,7 @@ impl ApplyTo {
         )
     }
 
-    fn takes_queue(self, kind: Kind) -> bool {
+    fn includes_queue(self, kind: Kind) -> bool {
         match self {
             Self::All | Self::Queues => true,
             Self::ClassicQueues => kind == Kind::Classic,
@@ -89,7 +95,7 @@ impl ApplyTo {
         }
     }
 
-    fn takes_exchange(self) -> bool {
+    fn includes_exchanges(self) -> bool {
         matches!(self, Self::All | Self::Exchanges)
     }
 }
@@ -97,19 +103,29 @@ impl ApplyTo {
 /// A policy as it was submitted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetPolicy {
+    /// The vhost to whose queues and exchanges the policy applies.
     pub vhost: VhostName,
+    /// The policy's name, which is unique within its vhost and namespace.
     pub name: String,
     /// Whether it is an operator policy. Those have their own namespace.
     pub operator: bool,
-    /// An unanchored regular expression for names.
+    /// An unanchored regular expression for the names of the queues and exchanges.
     pub pattern: String,
+    /// The kinds of objects that the policy applies to.
     pub apply_to: ApplyTo,
+    /// Of several matching policies, the one with the highest priority applies.
     pub priority: i64,
+    /// The settings that the policy gives.
     pub definition: Definition,
 }
 
 impl SetPolicy {
     /// Validates the policy. Called before a change is proposed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::InvalidPolicy`] if the name is empty, or the pattern or the definition is
+    /// invalid.
     pub fn check(&self) -> Result<(), Refusal> {
         let invalid = |reason: String| Err(Refusal::InvalidPolicy(reason));
         if self.name.is_empty() {
@@ -120,13 +136,22 @@ impl SetPolicy {
                 "pattern should be regular expression but is invalid: {error}"
             ));
         }
-        check_definition(&self.definition, self.operator).or_else(invalid)
+        check_definition(&self.definition, self.operator)
+            .or_else(|error| invalid(error.to_string()))
     }
+}
+
+/// Identifies a policy within its vhost. User policies sort first.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PolicyKey {
+    pub(super) is_operator: bool,
+    pub(super) name: String,
 }
 
 /// A policy with its compiled pattern.
 #[derive(Clone)]
 pub struct Policy {
+    /// The policy as it was submitted.
     pub set: SetPolicy,
     /// The compiled pattern; `None` if the pattern is invalid. Then the policy matches nothing.
     compiled: Option<Pattern>,
@@ -140,6 +165,13 @@ impl Policy {
         Self { set, compiled }
     }
 
+    pub(super) fn key(&self) -> PolicyKey {
+        PolicyKey {
+            is_operator: self.set.operator,
+            name: self.set.name.clone(),
+        }
+    }
+
     fn matches(&self, name: &str) -> bool {
         self.compiled
             .as_ref()
@@ -147,23 +179,26 @@ impl Policy {
     }
 
     /// The steps that matching `name` takes, rounded up; `None` if they are more than `max`.
-    pub(super) fn steps(&self, name: &str, max: usize) -> Option<usize> {
+    pub(super) fn matching_steps(&self, name: &str, max: usize) -> Option<usize> {
         let Some(pattern) = &self.compiled else {
             return Some(1);
         };
         pattern.try_match(name, max).map(|(_, steps)| steps)
     }
 
+    /// Whether the policy can apply to a queue of this type and name. It cannot if the type does
+    /// not support one of its keys.
     pub fn matches_queue(&self, kind: Kind, name: &str) -> bool {
         let is_supported =
             |key: &String| policy_rule(key).is_none_or(|rule| rule.kinds.contains(&kind));
-        self.set.apply_to.takes_queue(kind)
+        self.set.apply_to.includes_queue(kind)
             && self.set.definition.keys().all(is_supported)
             && self.matches(name)
     }
 
+    /// Whether the policy can apply to an exchange of this name.
     pub fn matches_exchange(&self, name: &str) -> bool {
-        self.set.apply_to.takes_exchange() && self.matches(name)
+        self.set.apply_to.includes_exchanges() && self.matches(name)
     }
 }
 
@@ -179,12 +214,13 @@ impl fmt::Debug for Policy {
 pub struct Policies(Vec<Arc<Policy>>);
 
 impl Policies {
-    /// Empty if none of the vhost's policies is for classic queues.
+    /// Encodes as JSON those of a vhost's policies that apply to classic queues. The result is
+    /// empty if there are none.
     pub(super) fn encode<'a>(all: impl Iterator<Item = &'a Arc<Policy>>) -> Box<str> {
-        let sets = Vec::from_iter(
-            all.map(|policy| &policy.set)
-                .filter(|set| set.apply_to.takes_queue(Kind::Classic)),
-        );
+        let sets: Vec<&SetPolicy> = all
+            .map(|policy| &policy.set)
+            .filter(|set| set.apply_to.includes_queue(Kind::Classic))
+            .collect();
         if sets.is_empty() {
             Box::default()
         } else {
@@ -192,6 +228,8 @@ impl Policies {
         }
     }
 
+    /// Decodes the policies that a store has in its settings. An empty or invalid text gives no
+    /// policies.
     pub fn decode(encoded: &str) -> Self {
         let sets: Vec<SetPolicy> = serde_json::from_str(encoded).unwrap_or_default();
         Self(
@@ -201,24 +239,24 @@ impl Policies {
         )
     }
 
+    /// The number of policies.
     pub fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// The settings that they would give a classic queue with this name.
+    /// The settings that these policies would give a classic queue with this name and no arguments.
     pub fn settings(&self, name: &str) -> Arguments {
-        EffectivePolicies::for_queue(self.0.iter(), Kind::Classic, name).settings(
-            Kind::Classic,
-            &Table::new(),
-            version::FIRST,
-        )
+        let policies = EffectivePolicies::for_queue(self.0.iter(), Kind::Classic, name);
+        policies.settings(Kind::Classic, &Table::new(), version::FIRST)
     }
 }
 
 /// The policies that apply to one queue or exchange.
 #[derive(Clone, Debug, Default)]
 pub struct EffectivePolicies {
+    /// The matching user policy with the highest priority.
     pub user: Option<Arc<Policy>>,
+    /// The matching operator policy with the highest priority.
     pub operator: Option<Arc<Policy>>,
 }
 
@@ -229,7 +267,7 @@ impl EffectivePolicies {
         kind: Kind,
         name: &str,
     ) -> Self {
-        Self::of(policies, |policy| policy.matches_queue(kind, name))
+        Self::select(policies, |policy| policy.matches_queue(kind, name))
     }
 
     /// Selects the policies that apply to an exchange. `policies` are the vhost's, sorted by name.
@@ -237,33 +275,35 @@ impl EffectivePolicies {
         policies: impl Iterator<Item = &'a Arc<Policy>>,
         name: &str,
     ) -> Self {
-        Self::of(policies, |policy| policy.matches_exchange(name))
+        Self::select(policies, |policy| policy.matches_exchange(name))
     }
 
-    fn of<'a>(
+    /// Selects the user policy and the operator policy with the highest priority among those that
+    /// `matches` accepts.
+    fn select<'a>(
         policies: impl Iterator<Item = &'a Arc<Policy>>,
         matches: impl Fn(&Policy) -> bool,
     ) -> Self {
-        let mut applied = Self::default();
+        let mut selected = Self::default();
         for policy in policies {
             let best = if policy.set.operator {
-                &mut applied.operator
+                &mut selected.operator
             } else {
-                &mut applied.user
+                &mut selected.user
             };
             // At equal priority the first policy wins. Matching the pattern is the most expensive
             // test, so it comes last.
-            if best
+            let outranks_best = best
                 .as_ref()
-                .is_none_or(|best| best.set.priority < policy.set.priority)
-                && matches(policy)
-            {
+                .is_none_or(|best| best.set.priority < policy.set.priority);
+            if outranks_best && matches(policy) {
                 *best = Some(Arc::clone(policy));
             }
         }
-        applied
+        selected
     }
 
+    /// Whether neither a user policy nor an operator policy applies.
     pub fn is_none(&self) -> bool {
         self.user.is_none() && self.operator.is_none()
     }
@@ -271,17 +311,24 @@ impl EffectivePolicies {
     /// The merged definition of the user policy and the operator policy. For limits the stricter
     /// value wins, for other keys the operator's.
     pub fn definition(&self) -> Definition {
-        let of = |policy: &Option<Arc<Policy>>| {
-            policy.as_ref().map(|policy| policy.set.definition.clone())
+        let mut definition = match &self.user {
+            Some(policy) => policy.set.definition.clone(),
+            None => Definition::new(),
         };
-        let mut definition = of(&self.user).unwrap_or_default();
-        for (key, value) in of(&self.operator).unwrap_or_default() {
-            let user = definition.get(&key).and_then(Value::as_i64);
-            let merged = match (operator_merge(&key), user, value.as_i64()) {
-                (Some(merge), Some(user), Some(operator)) => Value::from(merge(user, operator)),
-                _ => value,
+        let Some(operator_policy) = &self.operator else {
+            return definition;
+        };
+
+        for (key, operator_value) in &operator_policy.set.definition {
+            let merged = if let Some(merge) = operator_merge(key)
+                && let Some(user_number) = definition.get(key).and_then(Value::as_i64)
+                && let Some(operator_number) = operator_value.as_i64()
+            {
+                Value::from(merge(user_number, operator_number))
+            } else {
+                operator_value.clone()
             };
-            definition.insert(key, merged);
+            definition.insert(key.clone(), merged);
         }
         definition
     }
@@ -301,14 +348,12 @@ impl EffectivePolicies {
             .map(ExchangeName::from)
     }
 
-    /// Compares the policies by pointer.
+    /// Whether both have the very same policies, compared by address. A policy that was set again
+    /// counts as another one.
     pub fn is_same(&self, other: &Self) -> bool {
-        let same = |one: &Option<Arc<Policy>>, other: &Option<Arc<Policy>>| match (one, other) {
-            (Some(one), Some(other)) => Arc::ptr_eq(one, other),
-            (None, None) => true,
-            _ => false,
-        };
-        same(&self.user, &other.user) && same(&self.operator, &other.operator)
+        let address = |policy: &Option<Arc<Policy>>| policy.as_ref().map(Arc::as_ptr);
+        address(&self.user) == address(&other.user)
+            && address(&self.operator) == address(&other.operator)
     }
 }
 

@@ -1,68 +1,85 @@
 //! What a principal may do, given the user table and its permissions.
 
-use crate::auth::Access;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::auth::{Caller, Principal, Question, Rights};
-
+use super::catalog::Catalog;
 use super::objects::User;
-use super::view::Catalog;
+use crate::auth::{Access, Caller, Principal, Question, Rights};
 
 impl Principal {
-    /// The principal's entry in the user table.
+    /// The principal's entry in the user table. A principal from another backend has none, even if
+    /// a user of the same name exists.
     pub fn account<'a>(&self, catalog: &'a Catalog) -> Option<&'a Arc<User>> {
-        catalog.user(&self.name).filter(|_| self.is_local())
+        if !self.is_local() {
+            return None;
+        }
+        catalog.user(&self.name)
     }
 
+    /// The principal's tags: those from other backends, then the further ones in the user table.
     pub fn tags<'a>(&'a self, catalog: &'a Catalog) -> impl Iterator<Item = &'a str> {
-        let local = self
+        let account_tags = self
             .account(catalog)
             .into_iter()
-            .flat_map(|user| &user.tags);
+            .flat_map(|user| &user.tags)
+            .filter(|tag| !self.external_tags.contains(tag));
         self.external_tags
             .iter()
-            .chain(local.filter(|tag| !self.external_tags.contains(tag)))
+            .chain(account_tags)
             .map(String::as_str)
     }
 
+    /// Whether any backend gives the principal this tag.
     pub fn has_tag(&self, catalog: &Catalog, tag: &str) -> bool {
-        self.tags(catalog).any(|own| own == tag)
+        self.tags(catalog).any(|candidate| candidate == tag)
     }
 
-    /// Whether the principal has the permission. `None`: its backend has to be asked. The caller
-    /// checks the expiry.
+    /// Decides whether the principal has a permission in `vhost`, as far as this node can tell.
+    /// Returns `None` if the principal's backend has to be asked. The caller checks whether the
+    /// login has expired.
     pub fn decide(&self, catalog: &Catalog, vhost: &str, question: Question<&str>) -> Option<bool> {
-        use Question::{Exchange, Queue, Topic, Vhost};
-        match (&self.rights, question) {
-            (Rights::All, _) => Some(true),
-            (Rights::Scopes(scopes), _) => Some(scopes.allows(vhost, question)),
-            (Rights::Local, Vhost(_)) => Some(catalog.permission(&self.name, vhost).is_some()),
-            (Rights::Local, Queue(access, name) | Exchange(access, name)) => Some(
-                catalog
-                    .permission(&self.name, vhost)
-                    .is_some_and(|permission| permission.allows(access, name)),
-            ),
-            (Rights::Local, Topic(access, exchange, key)) => {
-                let topics = catalog.topic_permissions(&self.name, vhost);
-                Some(topics.is_none_or(|topics| topics.allows(access, exchange, key)))
+        match &self.rights {
+            Rights::All => Some(true),
+            Rights::Scopes(scopes) => Some(scopes.allows(vhost, question)),
+            Rights::Local => Some(self.is_allowed_by_user_table(catalog, vhost, question)),
+            Rights::Remote(remote) => {
+                let is_always_allowed = match question {
+                    Question::Vhost(_) => false,
+                    Question::Queue(..) | Question::Exchange(..) => remote.allows_resources,
+                    Question::Topic(..) => remote.allows_topics,
+                };
+                is_always_allowed.then_some(true)
             }
-            (Rights::Remote(_), Vhost(_)) => None,
-            (Rights::Remote(remote), Queue(..) | Exchange(..)) => {
-                remote.allows_resources.then_some(true)
-            }
-            (Rights::Remote(remote), Topic(..)) => remote.allows_topics.then_some(true),
         }
     }
 
-    /// Whether there may be a routing key with which it must not publish, although it may with `#`.
-    /// A server has to take that key for all.
+    fn is_allowed_by_user_table(
+        &self,
+        catalog: &Catalog,
+        vhost: &str,
+        question: Question<&str>,
+    ) -> bool {
+        match question {
+            Question::Vhost(_) => catalog.permission(&self.name, vhost).is_some(),
+            Question::Queue(access, name) | Question::Exchange(access, name) => catalog
+                .permission(&self.name, vhost)
+                .is_some_and(|permission| permission.allows(access, name)),
+            Question::Topic(access, exchange, key) => catalog
+                .topic_permissions(&self.name, vhost)
+                .is_none_or(|permissions| permissions.allows(access, exchange, key)),
+        }
+    }
+
+    /// Whether the principal may be barred from publishing to `exchange` with some routing key,
+    /// even if it may publish with the key `#`. A remote backend that allows `#` is taken to allow
+    /// all keys.
     pub fn has_key_limit(&self, catalog: &Catalog, vhost: &str, exchange: &str) -> bool {
         match &self.rights {
             Rights::Local => catalog
                 .topic_permissions(&self.name, vhost)
-                .is_some_and(|it| !it.allows_any_key(exchange)),
+                .is_some_and(|permissions| !permissions.allows_any_key(exchange)),
             Rights::Scopes(scopes) => {
                 !scopes.allows(vhost, Question::Topic(Access::Write, exchange, ""))
             }
@@ -72,6 +89,7 @@ impl Principal {
 }
 
 impl Caller {
+    /// The caller of a request that `principal` makes from `peer`, with the tags that it has now.
     pub fn new(principal: Principal, peer: IpAddr, catalog: &Catalog) -> Self {
         let tags = principal.tags(catalog).map(str::to_owned).collect();
         Self {
@@ -84,11 +102,15 @@ impl Caller {
 
     /// Whether the caller may see the objects in the virtual host.
     pub fn may_see(&self, vhost: &str, catalog: &Catalog) -> bool {
-        let decide = || {
-            self.principal
-                .decide(catalog, vhost, Question::Vhost(self.peer))
-        };
-        self.has_tag("administrator")
-            || decide().unwrap_or_else(|| self.allowed_vhosts.contains(vhost))
+        if self.has_tag("administrator") {
+            return true;
+        }
+        match self
+            .principal
+            .decide(catalog, vhost, Question::Vhost(self.peer))
+        {
+            Some(is_allowed) => is_allowed,
+            None => self.allowed_vhosts.contains(vhost),
+        }
     }
 }

@@ -1,10 +1,14 @@
 //! What a node's configuration says about declarations of queues. The proposer applies it; the
 //! machine does not know it.
 
-use super::{DeclareQueue, Kind, Queue};
+use warren_model::types::Table;
+
+use super::arguments::Kind;
+use super::change::DeclareQueue;
+use super::objects::Queue;
 
 /// The arguments that a relaxed redeclaration must still get right.
-const COMPARED: [&str; 7] = [
+const COMPARED_ARGUMENTS: [&str; 7] = [
     "x-dead-letter-exchange",
     "x-dead-letter-routing-key",
     "x-expires",
@@ -14,6 +18,7 @@ const COMPARED: [&str; 7] = [
     "x-single-active-consumer",
 ];
 
+/// A node's configured restrictions on declarations of queues.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueRules {
     /// The types that new queues may have.
@@ -22,6 +27,19 @@ pub struct QueueRules {
     pub transient_nonexclusive: bool,
     /// Whether an existing quorum queue may be redeclared as a classic queue.
     pub relaxed_redeclaration: bool,
+}
+
+/// Why the node's configuration forbids a new queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QueueNotAllowed {
+    /// The type is not among [`QueueRules::types`].
+    #[error("queue type {} is not enabled", .0.name())]
+    Type(Kind),
+    /// The queue is neither durable nor exclusive.
+    #[error(
+        "Feature `transient_nonexcl_queues` is not permitted: a queue must be durable or exclusive"
+    )]
+    TransientNonexclusive,
 }
 
 impl Default for QueueRules {
@@ -36,40 +54,47 @@ impl Default for QueueRules {
 }
 
 impl QueueRules {
-    /// Checks that such a queue may be created.
-    pub fn check_new(&self, declare: &DeclareQueue) -> Result<(), String> {
+    /// Checks that the node's configuration allows creating the queue.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the queue's type is disabled, or if it is a forbidden transient, non-exclusive
+    /// queue.
+    pub fn check_new(&self, declare: &DeclareQueue) -> Result<(), QueueNotAllowed> {
         let kind = Kind::of(&declare.arguments);
         if !self.types.contains(&kind) {
-            Err(format!("queue type {} is not enabled", kind.name()))
-        } else if !self.transient_nonexclusive
-            && !declare.durable
-            && declare.exclusive_owner.is_none()
-        {
-            Err("Feature `transient_nonexcl_queues` is not permitted: a queue must be durable or exclusive".to_owned())
-        } else {
-            Ok(())
+            return Err(QueueNotAllowed::Type(kind));
         }
+
+        let is_transient_nonexclusive = !declare.durable && declare.exclusive_owner.is_none();
+        if is_transient_nonexclusive && !self.transient_nonexclusive {
+            return Err(QueueNotAllowed::TransientNonexclusive);
+        }
+        Ok(())
     }
 
-    /// If the redeclaration is relaxed, returns what to compare with the existing queue instead of
-    /// `declare`.
+    /// Relaxes the redeclaration of a quorum queue as a classic queue, if the rules allow that.
+    /// Returns the declaration to compare with `existing` instead of `declare`: it can differ from
+    /// the queue only in a few essential arguments. Returns `None` if the usual rules apply.
     pub fn relax(&self, existing: &Queue, declare: &DeclareQueue) -> Option<DeclareQueue> {
-        if !self.relaxed_redeclaration
-            || (existing.kind, Kind::of(&declare.arguments)) != (Kind::Quorum, Kind::Classic)
-        {
+        if !self.relaxed_redeclaration {
             return None;
         }
-        let mut arguments = existing.arguments.unpack();
-        arguments
-            .0
-            .retain(|(name, _)| !COMPARED.contains(&name.as_str()));
-        arguments.0.extend(
-            declare
-                .arguments
-                .iter()
-                .filter(|(name, _)| COMPARED.contains(&name.as_str()))
-                .cloned(),
-        );
+        if existing.kind != Kind::Quorum || Kind::of(&declare.arguments) != Kind::Classic {
+            return None;
+        }
+
+        let is_compared = |name: &str| COMPARED_ARGUMENTS.contains(&name);
+        let existing_arguments = existing.arguments.unpack();
+        let from_queue = existing_arguments
+            .iter()
+            .filter(|(name, _)| !is_compared(name.as_str()));
+        let from_declaration = declare
+            .arguments
+            .iter()
+            .filter(|(name, _)| is_compared(name.as_str()));
+        let arguments = Table(from_queue.chain(from_declaration).cloned().collect());
+
         Some(DeclareQueue {
             durable: true,
             auto_delete: false,

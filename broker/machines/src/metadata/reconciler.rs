@@ -5,28 +5,34 @@
 //! on where it has stopped. It never leaves a queue with fewer replicas than before. A queue's
 //! leader performs the move: see `moves.rs`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use warren_proto::{GroupId, NodeId};
 
+use super::catalog::Catalog;
 use super::change::Change;
 use super::moves::REPLICAS_MAX;
 use super::objects::{Placement, Queue};
-use super::view::Catalog;
+use super::placement::tolerated_failures;
 
-/// The global parameter with which an operator pauses the reconciler: it is `true` then.
+/// The name of the global parameter that an operator sets to `true` to pause the reconciler.
 pub const PAUSE_PARAMETER: &str = "reconciliation_paused";
 /// How often the reconciler looks at a cluster in which it has found nothing to do.
 const IDLE_MS: u64 = 1_000;
-/// A change that has had no effect for this long is planned again.
+/// A move that was submitted, but has not been applied for this long, is planned again.
 const APPLY_MS: u64 = 10_000;
 /// After this time a move no longer counts against [`Rules::moves_max`], so that crashed queues
 /// cannot hold up all others.
 const MOVE_MS: u64 = 600_000;
+/// The least difference in load that a move for a share narrows. With a difference of 1, a later
+/// move could undo it.
+const IMBALANCE_MIN: usize = 2;
 
-/// A node's options for the reconciler. Those of the metadata's leader apply.
+/// A node's options for the reconciler. Only the options of the metadata's leader take effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
+    /// Whether the reconciler plans any moves.
     pub is_enabled: bool,
     /// The number of replicas of a queue for which nobody has chosen one.
     pub group_size: usize,
@@ -36,23 +42,27 @@ pub struct Rules {
     pub moves_max: usize,
     /// How long a node must have been up before it gets replicas.
     pub delay_ms: u64,
-    /// How long a node must have been down before its replicas are replaced; 0: for ever.
+    /// How long a node must have been down before its replicas are replaced; 0: they are never
+    /// replaced.
     pub replace_after_ms: u64,
 }
 
 impl Rules {
     /// How many replicas the queue should have, if there are enough nodes.
     pub fn size_of(&self, queue: &Queue) -> usize {
-        let size = queue
-            .wish()
-            .size
-            .map_or_else(|| self.declared_size_of(queue), |size| size as usize);
-        size.max(queue.settings.target_group_size.unwrap_or(0) as usize)
+        let chosen_size = match queue.wish().size {
+            Some(size) => size as usize,
+            None => self.declared_size_of(queue),
+        };
+        let target_size = queue.settings.target_group_size.unwrap_or(0) as usize;
+        chosen_size
+            .max(target_size)
             .max(self.group_size_min)
             .min(REPLICAS_MAX)
     }
 
-    /// The size that the queue has unless an operator or a target changes it.
+    /// The number of replicas that the queue's declaration asks for, or else the configured
+    /// default.
     pub fn declared_size_of(&self, queue: &Queue) -> usize {
         queue
             .settings
@@ -61,220 +71,290 @@ impl Rules {
     }
 }
 
-/// What a node knows beside the catalog.
+/// What the reconciler needs to know besides the catalog.
 pub struct Facts<'a> {
-    /// On a clock that stands still while the node is frozen.
+    /// The current time, on a clock that stands still while the node is frozen.
     pub now_ms: u64,
-    pub leads: bool,
-    /// Whether this node hears a node, or is that node.
-    pub hears: &'a dyn Fn(NodeId) -> bool,
+    /// Whether this node leads the metadata.
+    pub leads_metadata: bool,
+    /// Tells whether this node can reach a node. It always reaches itself.
+    pub is_reachable: &'a dyn Fn(NodeId) -> bool,
+    /// Tells whether a node's disk is too full or too slow for new replicas.
     pub has_disk_alarm: &'a dyn Fn(NodeId) -> bool,
 }
 
 /// Why a queue moves. The most urgent reason comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Reason {
+    /// The queue has fewer replicas than it should, or one on a node that has been down for too
+    /// long.
     #[error("too few replicas, with {up} up")]
-    Repair { up: usize },
+    Repair {
+        /// How many of the replicas are on nodes that are up. The fewer, the more urgent.
+        up: usize,
+    },
+    /// One zone has too many of the queue's replicas.
     #[error("too many replicas in one zone")]
     Zone,
+    /// A node that awaits its share takes over one of the queue's replicas.
     #[error("a new node's share of the replicas")]
     ReplicaShare,
+    /// A node that awaits its share becomes the queue's preferred leader.
     #[error("a new node's share of the leaders")]
     LeaderShare,
 }
 
+/// Plans the moves that keep queues replicated and spread. Every node has one, and only that of
+/// the metadata's leader plans.
 pub struct Reconciler {
     rules: Rules,
-    /// Whether each node is up, and since when.
-    states: BTreeMap<NodeId, (bool, u64)>,
-    started: BTreeMap<GroupId, Started>,
-    next_ms: u64,
+    node_states: BTreeMap<NodeId, NodeState>,
+    /// The moves that count against [`Rules::moves_max`], by the queue's group.
+    submitted_moves: BTreeMap<GroupId, SubmittedMove>,
+    /// Nothing is planned before this time.
+    next_plan_ms: u64,
+}
+
+/// Whether a node is up, and since when this reconciler has seen it so.
+#[derive(Clone, Copy)]
+struct NodeState {
+    is_up: bool,
+    since_ms: u64,
 }
 
 /// A move that this reconciler has submitted.
-struct Started {
-    at_ms: u64,
-    from: Placement,
-    added: Vec<NodeId>,
+struct SubmittedMove {
+    submitted_ms: u64,
+    old_placement: Placement,
+    /// The nodes that get a new replica.
+    added_nodes: Vec<NodeId>,
 }
 
-/// The nodes, by what the reconciler may do with them.
+/// The nodes that have ever started, by what the reconciler may do with them.
 #[derive(Default)]
-struct Nodes {
+struct NodeSets {
+    /// The nodes that are live and reachable.
     up: Vec<NodeId>,
-    /// Those that may get replicas.
+    /// The nodes that may get replicas.
     usable: Vec<NodeId>,
-    /// Those that have been down for too long.
+    /// The nodes that have been down for so long that their replicas are replaced.
     overdue: Vec<NodeId>,
-    /// Those that are to get their share now. None while a node is away, because it would not take
-    /// part in the sharing.
-    new: Vec<NodeId>,
+    /// The nodes that are to get their share now. Empty while any node is neither usable nor
+    /// overdue, because that node would not take part in the sharing.
+    awaiting_share: Vec<NodeId>,
 }
 
 /// A possible move of one queue.
-struct Step {
+struct CandidateMove {
     reason: Reason,
-    /// How much more the node that gives has than the node that gets.
-    gain: usize,
+    /// For a share: how many more replicas or leaders the giving node has than the receiving one.
+    /// Otherwise 0.
+    imbalance: usize,
     replicas: Vec<NodeId>,
     leader: NodeId,
 }
 
+impl CandidateMove {
+    /// The move's sort key: the lowest is the most urgent.
+    fn rank(&self) -> (Reason, Reverse<usize>) {
+        (self.reason, Reverse(self.imbalance))
+    }
+}
+
+impl SubmittedMove {
+    /// Whether the change is probably still on its way through the metadata's log.
+    fn awaits_apply(&self, queue: &Queue, now_ms: u64) -> bool {
+        queue.placement == self.old_placement && now_ms < self.submitted_ms + APPLY_MS
+    }
+
+    /// Whether the queue is moving, and can be expected to finish.
+    fn is_progressing(&self, queue: &Queue, nodes: &NodeSets, now_ms: u64) -> bool {
+        queue.move_epoch().is_some()
+            && nodes.may_have_quorum(queue)
+            && nodes.are_up(&self.added_nodes)
+            && now_ms < self.submitted_ms + MOVE_MS
+    }
+}
+
 impl Reconciler {
+    /// A reconciler that has not seen any node yet.
     pub fn new(rules: Rules) -> Self {
         Self {
             rules,
-            states: BTreeMap::new(),
-            started: BTreeMap::new(),
-            next_ms: 0,
+            node_states: BTreeMap::new(),
+            submitted_moves: BTreeMap::new(),
+            next_plan_ms: 0,
         }
     }
 
+    /// Returns the changes to submit now, each with its reason if it is a move.
+    ///
     /// Must be called periodically on every node, so that a new leader knows for how long a node
-    /// has been down. Returns the changes to submit, each move with its reason.
+    /// has been down.
     pub fn tick(&mut self, catalog: &Catalog, facts: &Facts<'_>) -> Vec<(Change, Option<Reason>)> {
         let now_ms = facts.now_ms;
-        self.states.retain(|node, _| catalog.node(*node).is_some());
-        for (node, known) in catalog.nodes() {
-            let is_up = known.live && (facts.hears)(node);
-            if self
-                .states
-                .get(&node)
-                .is_none_or(|(was_up, _)| *was_up != is_up)
-            {
-                self.states.insert(node, (is_up, now_ms));
-            }
-        }
-        if !facts.leads || !self.rules.is_enabled || now_ms < self.next_ms {
+        self.update_node_states(catalog, facts);
+        if !facts.leads_metadata || !self.rules.is_enabled || now_ms < self.next_plan_ms {
             return Vec::new();
         }
-        let nodes = self.classify(catalog, facts);
-        let mut is_applied = true;
-        self.started.retain(|group, started| {
-            let Some(queue) = catalog.queue_by_group(*group) else {
-                return false;
-            };
-            let is_on_its_way =
-                queue.placement == started.from && now_ms < started.at_ms + APPLY_MS;
-            is_applied &= !is_on_its_way;
-            let advances = nodes.may_move(queue) && nodes.are_up(&started.added);
-            is_on_its_way
-                || (queue.moves().is_some() && advances && now_ms < started.at_ms + MOVE_MS)
+
+        let nodes = self.classify_nodes(catalog, facts);
+        self.submitted_moves.retain(|group, submitted| {
+            catalog.queue_by_group(*group).is_some_and(|queue| {
+                submitted.awaits_apply(queue, now_ms)
+                    || submitted.is_progressing(queue, &nodes, now_ms)
+            })
         });
-        if !is_applied {
+        // A plan must count the load of the earlier moves.
+        if self.has_unapplied_moves(catalog, now_ms) {
             return Vec::new();
         }
+
         let changes = if catalog.is_reconciliation_paused() {
             Vec::new()
         } else {
             self.plan(catalog, &nodes, now_ms)
         };
-        if self.started.is_empty() {
-            self.next_ms = now_ms + IDLE_MS;
+        if self.submitted_moves.is_empty() {
+            self.next_plan_ms = now_ms + IDLE_MS;
         }
         changes
     }
 
-    fn classify(&self, catalog: &Catalog, facts: &Facts<'_>) -> Nodes {
-        let mut nodes = Nodes::default();
-        let mut is_calm = true;
-        for (node, known) in catalog
-            .nodes()
-            .filter(|(_, known)| known.process.incarnation > 0)
-        {
-            let (is_up, since_ms) = self.states[&node];
-            let for_ms = facts.now_ms - since_ms;
-            nodes.up.extend(is_up.then_some(node));
-            if is_up
-                && for_ms >= self.rules.delay_ms
-                && !known.draining
-                && !(facts.has_disk_alarm)(node)
-            {
-                nodes.usable.push(node);
-                nodes.new.extend(known.awaits_share.then_some(node));
-            } else if !known.live
-                && self.rules.replace_after_ms > 0
-                && for_ms >= self.rules.replace_after_ms
-            {
-                nodes.overdue.push(node);
-            } else {
-                is_calm = false;
+    /// Notes which nodes have come up or gone down since the last tick.
+    fn update_node_states(&mut self, catalog: &Catalog, facts: &Facts<'_>) {
+        self.node_states.retain(|id, _| catalog.node(*id).is_some());
+
+        for (id, node) in catalog.nodes() {
+            let is_up = node.live && (facts.is_reachable)(id);
+            let has_changed = self
+                .node_states
+                .get(&id)
+                .is_none_or(|state| state.is_up != is_up);
+            if has_changed {
+                let since_ms = facts.now_ms;
+                self.node_states.insert(id, NodeState { is_up, since_ms });
             }
         }
-        nodes.new.retain(|_| is_calm);
+    }
+
+    fn has_unapplied_moves(&self, catalog: &Catalog, now_ms: u64) -> bool {
+        self.submitted_moves.iter().any(|(group, submitted)| {
+            catalog
+                .queue_by_group(*group)
+                .is_some_and(|queue| submitted.awaits_apply(queue, now_ms))
+        })
+    }
+
+    fn classify_nodes(&self, catalog: &Catalog, facts: &Facts<'_>) -> NodeSets {
+        let mut nodes = NodeSets::default();
+        let mut is_any_node_away = false;
+
+        for (id, node) in catalog.nodes().filter(|(_, node)| node.has_started()) {
+            let state = self.node_states[&id];
+            let duration_ms = facts.now_ms - state.since_ms;
+            if state.is_up {
+                nodes.up.push(id);
+            }
+
+            let is_steadily_up = state.is_up && duration_ms >= self.rules.delay_ms;
+            let is_usable = is_steadily_up && !node.draining && !(facts.has_disk_alarm)(id);
+            let replace_after_ms = self.rules.replace_after_ms;
+            let is_overdue = !node.live && replace_after_ms > 0 && duration_ms >= replace_after_ms;
+
+            if is_usable {
+                nodes.usable.push(id);
+                if node.awaits_share {
+                    nodes.awaiting_share.push(id);
+                }
+            } else if is_overdue {
+                nodes.overdue.push(id);
+            } else {
+                is_any_node_away = true;
+            }
+        }
+
+        if is_any_node_away {
+            nodes.awaiting_share.clear();
+        }
         nodes
     }
 
+    /// Plans the most urgent moves, as many as may be under way, and records them as submitted.
+    /// When nothing is left to move, it reports the new nodes' shares as assigned.
     fn plan(
         &mut self,
         catalog: &Catalog,
-        nodes: &Nodes,
+        nodes: &NodeSets,
         now_ms: u64,
     ) -> Vec<(Change, Option<Reason>)> {
         // Each move is planned on a catalog that has the moves before it.
         let mut catalog = catalog.clone();
         let mut changes = Vec::new();
-        while self.started.len() < self.rules.moves_max {
-            let free = catalog
-                .layouts()
-                .filter(|(queue, _)| !self.started.contains_key(&queue.group));
-            let steps = free.filter_map(|(queue, _)| {
-                Some((queue.clone(), nodes.step(&catalog, queue, &self.rules)?))
-            });
-            let Some((queue, step)) =
-                steps.min_by_key(|(_, step)| (step.reason, std::cmp::Reverse(step.gain)))
-            else {
+
+        while self.submitted_moves.len() < self.rules.moves_max {
+            let Some((queue, candidate)) = self.most_urgent_move(&catalog, nodes) else {
                 break;
             };
-            let Step {
-                reason,
-                replicas,
-                leader,
-                ..
-            } = step;
-            let added = replicas
-                .iter()
-                .copied()
-                .filter(|node| !queue.wanted().contains(node))
-                .collect();
-            self.started.insert(
-                queue.group,
-                Started {
-                    at_ms: now_ms,
-                    from: queue.placement.clone(),
-                    added,
-                },
+
+            let mut added_nodes = candidate.replicas.clone();
+            added_nodes.retain(|node| !queue.wanted().contains(node));
+            let submitted = SubmittedMove {
+                submitted_ms: now_ms,
+                old_placement: queue.placement.clone(),
+                added_nodes,
+            };
+            let earlier = self.submitted_moves.insert(queue.group, submitted);
+            assert!(
+                earlier.is_none(),
+                "a queue with a submitted move is no candidate"
             );
-            let group = queue.group;
-            let wish = queue.wish().clone();
-            let expected = Some(Box::new(queue.placement.clone()));
+
             let change = Change::PlaceQueue {
-                group,
-                replicas,
-                leader,
-                wish,
-                expected,
+                group: queue.group,
+                replicas: candidate.replicas,
+                leader: candidate.leader,
+                wish: queue.wish().clone(),
+                expected: Some(Box::new(queue.placement.clone())),
             };
             catalog = catalog
                 .dry_run([&change].into_iter())
-                .expect("a step has distinct nodes, and not too many");
-            changes.push((change, Some(reason)));
+                .expect("a move has distinct nodes, and not too many");
+            changes.push((change, Some(candidate.reason)));
         }
-        let is_under_way = |queue: &Queue| queue.moves().is_some() && nodes.are_up(queue.wanted());
-        if self.started.is_empty() && !catalog.layouts().any(|(queue, _)| is_under_way(queue)) {
-            changes.extend(
-                nodes
-                    .new
-                    .iter()
-                    .map(|node| (Change::ShareAssigned { node: *node }, None)),
-            );
+
+        // A move to a node that is down may never end, so it does not hold up the report.
+        let is_moving =
+            |queue: &Queue| queue.move_epoch().is_some() && nodes.are_up(queue.wanted());
+        let is_idle = self.submitted_moves.is_empty()
+            && !catalog.layouts().any(|(queue, _)| is_moving(queue));
+        if is_idle {
+            for node in &nodes.awaiting_share {
+                changes.push((Change::ShareAssigned { node: *node }, None));
+            }
         }
         changes
     }
+
+    /// The most urgent move in the cluster, with its queue. Only the oldest queue of each layout is
+    /// considered, because the others need the same.
+    fn most_urgent_move<'a>(
+        &self,
+        catalog: &'a Catalog,
+        nodes: &NodeSets,
+    ) -> Option<(&'a Queue, CandidateMove)> {
+        catalog
+            .layouts()
+            .filter(|(queue, _)| !self.submitted_moves.contains_key(&queue.group))
+            .filter_map(|(queue, _)| {
+                let candidate = nodes.best_move(catalog, queue, &self.rules)?;
+                Some((queue.as_ref(), candidate))
+            })
+            .min_by_key(|(_, candidate)| candidate.rank())
+    }
 }
 
-impl Nodes {
+impl NodeSets {
     fn count_up(&self, nodes: &[NodeId]) -> usize {
         nodes.iter().filter(|node| self.up.contains(node)).count()
     }
@@ -283,72 +363,87 @@ impl Nodes {
         self.count_up(nodes) == nodes.len()
     }
 
-    /// Whether the queue's group may have a majority. During a move, it is not known which replicas
-    /// vote.
-    fn may_move(&self, queue: &Queue) -> bool {
-        2 * self.count_up(queue.replicas()) + usize::from(queue.moves().is_some())
-            > queue.replicas().len()
+    /// Whether a majority of the queue's voters may be up, which its group needs to move.
+    fn may_have_quorum(&self, queue: &Queue) -> bool {
+        let replicas = queue.replicas();
+        let up_count = self.count_up(replicas);
+        if queue.move_epoch().is_some() {
+            // During a move, it is not known which replicas vote, so half of them may be enough.
+            2 * up_count >= replicas.len()
+        } else {
+            2 * up_count > replicas.len()
+        }
     }
 
     /// The most urgent move that the queue needs and can make.
-    fn step(&self, catalog: &Catalog, queue: &Queue, rules: &Rules) -> Option<Step> {
-        let is_settled = queue.moves().is_none();
-        if !self.may_move(queue)
-            || !(is_settled
-                || queue
-                    .wanted()
-                    .iter()
-                    .any(|node| self.overdue.contains(node)))
-        {
+    fn best_move(&self, catalog: &Catalog, queue: &Queue, rules: &Rules) -> Option<CandidateMove> {
+        if !self.may_have_quorum(queue) {
             return None;
         }
-        let size = rules.size_of(queue).max(queue.wanted().len());
-        let repaired = self.repair(catalog, queue, size);
-        let (reason, replicas) = match repaired != queue.wanted() {
-            true => (
-                Reason::Repair {
-                    up: self.count_up(queue.wanted()),
-                },
-                repaired,
-            ),
-            false if !is_settled => return None,
-            false => match self.leave_crowded_zone(catalog, queue, size) {
-                Some(replicas) => (Reason::Zone, replicas),
-                None => return self.share(catalog, queue),
-            },
-        };
-        Some(Step {
+        // A move in progress is only changed to replace a target that is overdue.
+        let is_moving = queue.move_epoch().is_some();
+        let has_overdue_target = queue
+            .wanted()
+            .iter()
+            .any(|node| self.overdue.contains(node));
+        if is_moving && !has_overdue_target {
+            return None;
+        }
+
+        let move_to = |replicas: Vec<NodeId>, reason| CandidateMove {
             reason,
-            gain: 0,
+            imbalance: 0,
             leader: catalog.leader_among(queue, &replicas),
             replicas,
-        })
+        };
+
+        let size = rules.size_of(queue).max(queue.wanted().len());
+        let repaired = self.repaired_replicas(catalog, queue, size);
+        if repaired != queue.wanted() {
+            let up = self.count_up(queue.wanted());
+            return Some(move_to(repaired, Reason::Repair { up }));
+        }
+        if is_moving {
+            return None;
+        }
+        if let Some(replicas) = self.leave_crowded_zone(catalog, queue, size) {
+            return Some(move_to(replicas, Reason::Zone));
+        }
+        self.best_share_move(catalog, queue)
     }
 
     /// The queue's replicas after those on overdue nodes are replaced and the missing ones added,
-    /// as far as there are nodes.
-    fn repair(&self, catalog: &Catalog, queue: &Queue, size: usize) -> Vec<NodeId> {
+    /// as far as there are nodes. `size` is the number of replicas that it should have.
+    fn repaired_replicas(&self, catalog: &Catalog, queue: &Queue, size: usize) -> Vec<NodeId> {
+        let excluded = &queue.wish().excluded;
         let mut replicas = queue.wanted().to_vec();
-        for node in queue
+
+        for overdue in queue
             .wanted()
             .iter()
             .filter(|node| self.overdue.contains(node))
         {
-            let others = without(&replicas, *node);
-            let in_zone = |node| catalog.count_in_zone_of(node, &others);
-            // It must not make another zone indispensable: the replica would stay there when this
-            // one is back.
-            let is_harmless = |spare: &NodeId| {
-                in_zone(*spare) <= in_zone(*node) || in_zone(*spare) < (size - 1) / 2
+            let others = without(&replicas, *overdue);
+            let Some(spare) = catalog.spare_node(excluded, &others, size, &self.usable) else {
+                continue;
             };
-            let spare = catalog.spare_node(&queue.wish().excluded, &others, size, &self.usable);
-            if let Some(spare) = spare.filter(is_harmless) {
-                replicas = [others, vec![spare]].concat();
+
+            // The replacement must not make another zone indispensable: the replica would stay
+            // there when the overdue node's zone is back.
+            let others_in_new_zone = catalog.count_in_zone_of(spare, &others);
+            let others_in_old_zone = catalog.count_in_zone_of(*overdue, &others);
+            let is_no_worse = others_in_new_zone <= others_in_old_zone;
+            let new_zone_may_fail = others_in_new_zone < tolerated_failures(size);
+            if is_no_worse || new_zone_may_fail {
+                replicas = with(others, spare);
             }
         }
-        catalog.filled(&queue.wish().excluded, replicas, size, &self.usable)
+
+        catalog.grow_replicas(excluded, replicas, size, &self.usable)
     }
 
+    /// The queue's replicas after one has moved out of a zone that has too many of them. `None` if
+    /// no zone has, or no node can take the replica.
     fn leave_crowded_zone(
         &self,
         catalog: &Catalog,
@@ -356,80 +451,104 @@ impl Nodes {
         size: usize,
     ) -> Option<Vec<NodeId>> {
         let replicas = queue.wanted();
-        // That is the usual case, and cheaper to see than how many a zone may have.
+        let excluded = &queue.wish().excluded;
+        let replicas_in_zone = |node: &NodeId| catalog.count_in_zone_of(*node, replicas);
+
+        // The usual case, which is cheaper to recognize than the exact limit for a zone.
+        let always_allowed = tolerated_failures(size).max(1);
         if replicas
             .iter()
-            .all(|node| catalog.count_in_zone_of(*node, replicas) <= 1.max((size - 1) / 2))
+            .all(|node| replicas_in_zone(node) <= always_allowed)
         {
             return None;
         }
-        let zone_max = catalog.zone_replicas_max(&queue.wish().excluded, size);
-        let crowded = replicas
+
+        // Prefer to move the replica of a node that is down, then that of the most loaded node.
+        let zone_max = catalog.zone_replicas_max(excluded, size);
+        let leaving_node = replicas
             .iter()
             .copied()
-            .filter(|node| catalog.count_in_zone_of(*node, replicas) > zone_max);
-        let leaving =
-            crowded.max_by_key(|node| (!self.up.contains(node), catalog.load(*node).replicas))?;
-        let others = without(replicas, leaving);
-        let spare = catalog.spare_node(&queue.wish().excluded, &others, size, &self.usable)?;
-        Some([others, vec![spare]].concat())
+            .filter(|node| replicas_in_zone(node) > zone_max)
+            .max_by_key(|node| (!self.up.contains(node), catalog.load(*node).replicas))?;
+
+        let others = without(replicas, leaving_node);
+        let spare = catalog.spare_node(excluded, &others, size, &self.usable)?;
+        Some(with(others, spare))
     }
 
-    /// A move that gives a new node a replica or the leader. It narrows a difference of two or
-    /// more, so that none is undone.
-    fn share(&self, catalog: &Catalog, queue: &Queue) -> Option<Step> {
+    /// The best move that gives one of the queue's replicas, or its leader, to a node that awaits
+    /// its share.
+    fn best_share_move(&self, catalog: &Catalog, queue: &Queue) -> Option<CandidateMove> {
         let replicas = queue.wanted();
-        let leader = queue.preferred_leader();
-        // While a single replica moves, its queue depends on two nodes.
+        // A single replica stays: while it moves, its queue would depend on two nodes.
         if queue.is_pinned() || replicas.len() == 1 || !self.are_up(replicas) {
             return None;
         }
-        let mut steps = Vec::new();
-        for new in self
-            .new
-            .iter()
-            .copied()
-            .filter(|node| !queue.wish().excluded.contains(node))
-        {
-            if replicas.contains(&new) {
-                let gain = catalog
-                    .load(leader)
-                    .leaders
-                    .saturating_sub(catalog.load(new).leaders);
-                steps.push(Step {
-                    reason: Reason::LeaderShare,
-                    gain,
-                    replicas: replicas.to_vec(),
-                    leader: new,
-                });
+
+        let mut candidates = Vec::new();
+        for &receiver in &self.awaiting_share {
+            if queue.wish().excluded.contains(&receiver) {
                 continue;
             }
-            for old in replicas.iter().copied() {
-                let others = without(replicas, old);
-                if catalog.count_in_zone_of(new, &others) <= catalog.count_in_zone_of(old, &others)
-                {
-                    let gain = catalog
-                        .load(old)
-                        .replicas
-                        .saturating_sub(catalog.load(new).replicas);
-                    let replicas = [others, vec![new]].concat();
-                    let leader = catalog.leader_among(queue, &replicas);
-                    steps.push(Step {
-                        reason: Reason::ReplicaShare,
-                        gain,
-                        replicas,
-                        leader,
-                    });
+            if replicas.contains(&receiver) {
+                candidates.push(leader_share_move(catalog, queue, receiver));
+                continue;
+            }
+            for &giver in replicas {
+                if let Some(candidate) = replica_share_move(catalog, queue, giver, receiver) {
+                    candidates.push(candidate);
                 }
             }
         }
-        steps
+
+        candidates
             .into_iter()
-            .filter(|step| step.gain >= 2)
-            .min_by_key(|step| (step.reason, std::cmp::Reverse(step.gain)))
+            .filter(|candidate| candidate.imbalance >= IMBALANCE_MIN)
+            .min_by_key(CandidateMove::rank)
     }
 }
 
+/// The move that makes `receiver`, which has a replica of the queue, its preferred leader.
+fn leader_share_move(catalog: &Catalog, queue: &Queue, receiver: NodeId) -> CandidateMove {
+    let giver_load = catalog.load(queue.preferred_leader()).leaders;
+    CandidateMove {
+        reason: Reason::LeaderShare,
+        imbalance: giver_load.saturating_sub(catalog.load(receiver).leaders),
+        replicas: queue.wanted().to_vec(),
+        leader: receiver,
+    }
+}
+
+/// The move of the queue's replica from `giver` to `receiver`; `None` if it would put the replica
+/// into a more crowded zone.
+fn replica_share_move(
+    catalog: &Catalog,
+    queue: &Queue,
+    giver: NodeId,
+    receiver: NodeId,
+) -> Option<CandidateMove> {
+    let others = without(queue.wanted(), giver);
+    if catalog.count_in_zone_of(receiver, &others) > catalog.count_in_zone_of(giver, &others) {
+        return None;
+    }
+
+    let giver_load = catalog.load(giver).replicas;
+    let replicas = with(others, receiver);
+    Some(CandidateMove {
+        reason: Reason::ReplicaShare,
+        imbalance: giver_load.saturating_sub(catalog.load(receiver).replicas),
+        leader: catalog.leader_among(queue, &replicas),
+        replicas,
+    })
+}
+
+/// `nodes` followed by `node`.
+fn with(mut nodes: Vec<NodeId>, node: NodeId) -> Vec<NodeId> {
+    nodes.push(node);
+    nodes
+}
+
+/// A copy of `nodes` that lacks `node`.
 fn without(nodes: &[NodeId], node: NodeId) -> Vec<NodeId> {
     nodes
         .iter()
@@ -439,9 +558,8 @@ fn without(nodes: &[NodeId], node: NodeId) -> Vec<NodeId> {
 }
 
 impl Catalog {
-    /// See [`PAUSE_PARAMETER`].
+    /// Whether an operator has paused the reconciler with [`PAUSE_PARAMETER`].
     pub fn is_reconciliation_paused(&self) -> bool {
-        self.global_parameter(PAUSE_PARAMETER)
-            .is_some_and(|value| value == true)
+        self.global_parameter(PAUSE_PARAMETER) == Some(serde_json::Value::Bool(true))
     }
 }

@@ -9,9 +9,9 @@
 //! latest refusals are remembered as well, and a retry gets the same one.
 
 use imbl::{OrdMap, OrdSet};
+use serde::{Deserialize, Serialize};
 use warren_proto::NodeId;
 
-use super::change::Request;
 use super::refusal::{Reason, Refusal};
 
 /// How many applied request numbers above a gap are remembered. If there are more, the requests in
@@ -22,6 +22,37 @@ pub(super) const REFUSED_MAX: usize = 256;
 /// How many characters of a refusal's text are remembered. The text can quote a client's arguments.
 const TEXT_LEN_MAX: usize = 512;
 
+/// Identifies a request. Every node applies the command, but only this incarnation of this node
+/// waits for the reply.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct Request {
+    /// The node that has made the request. The requests of node 0 are not deduplicated.
+    pub node: NodeId,
+    /// The incarnation of `node` that has made the request.
+    pub incarnation: u64,
+    /// The request's number. Each incarnation counts from 1.
+    pub id: u64,
+}
+
+/// Whether a request is in the log for the first time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Occurrence {
+    First,
+    /// The request must not be performed: it was applied before, or has come too late.
+    Duplicate,
+}
+
+/// What became of a duplicate request when it was first applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum FirstOutcome {
+    Performed,
+    Refused(Refusal),
+    /// The outcome is no longer remembered, or the request was skipped.
+    Unknown,
+}
+
 /// The requests that were applied, by node. Only a node's latest incarnation that made a request is
 /// tracked; requests of its older incarnations are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,6 +60,7 @@ pub(super) struct Requests {
     pub(super) nodes: OrdMap<NodeId, AppliedRequests>,
 }
 
+/// Which requests of one incarnation were applied, and which of those were refused.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct AppliedRequests {
     pub(super) incarnation: u64,
@@ -44,14 +76,16 @@ pub(super) struct AppliedRequests {
 }
 
 impl Requests {
-    /// Records the request and returns whether it is new. Requests of node 0 are never recorded.
-    pub(super) fn first_time(&mut self, request: Request) -> bool {
+    /// Records that the request is in the log. Requests of node 0 are never recorded, and always
+    /// count as new.
+    pub(super) fn record(&mut self, request: Request) -> Occurrence {
         if request.node == 0 {
-            return true;
+            return Occurrence::First;
         }
+
         let applied = self.nodes.entry(request.node).or_default();
         if request.incarnation < applied.incarnation {
-            return false;
+            return Occurrence::Duplicate;
         }
         if request.incarnation > applied.incarnation {
             *applied = AppliedRequests {
@@ -59,51 +93,71 @@ impl Requests {
                 ..AppliedRequests::default()
             };
         }
-        applied.first_time(request.id)
+        applied.record(request.id)
     }
 
-    /// Remembers the refusal of a request that [`Requests::first_time`] has just recorded.
-    pub(super) fn refuse(&mut self, request: Request, refusal: &Refusal) {
+    /// Remembers the refusal of a request that [`Requests::record`] has just recorded.
+    pub(super) fn record_refusal(&mut self, request: Request, refusal: &Refusal) {
         let Some(applied) = self.nodes.get_mut(&request.node) else {
             return;
         };
         let text = refusal.to_string().chars().take(TEXT_LEN_MAX).collect();
         applied.refused.insert(request.id, (refusal.reason(), text));
+
         if applied.refused.len() > REFUSED_MAX {
-            let oldest = applied.refused.keys().next().copied().unwrap_or(request.id);
+            let oldest = *applied
+                .refused
+                .keys()
+                .next()
+                .expect("the map is over its limit");
             applied.refused.remove(&oldest);
             applied.unknown_through = applied.unknown_through.max(oldest);
         }
     }
 
-    /// Whether a duplicate request was performed or refused the first time; `None` if that is no
-    /// longer known.
-    pub(super) fn first_outcome(&self, request: Request) -> Option<Result<(), Refusal>> {
-        let applied = self.nodes.get(&request.node);
-        let applied = applied.filter(|applied| applied.incarnation == request.incarnation)?;
-        match applied.refused.get(&request.id).cloned() {
-            Some((reason, text)) => Some(Err(Refusal::Repeated { reason, text })),
-            None => (request.id > applied.unknown_through).then_some(Ok(())),
+    /// Looks up whether a duplicate request was performed or refused the first time.
+    pub(super) fn first_outcome(&self, request: Request) -> FirstOutcome {
+        let Some(applied) = self.nodes.get(&request.node) else {
+            return FirstOutcome::Unknown;
+        };
+        if applied.incarnation != request.incarnation {
+            return FirstOutcome::Unknown;
+        }
+
+        if let Some((reason, text)) = applied.refused.get(&request.id).cloned() {
+            FirstOutcome::Refused(Refusal::Repeated { reason, text })
+        } else if request.id > applied.unknown_through {
+            FirstOutcome::Performed
+        } else {
+            FirstOutcome::Unknown
         }
     }
 
+    /// Drops all that is remembered about a node's requests.
     pub(super) fn forget(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
 }
 
 impl AppliedRequests {
-    fn first_time(&mut self, id: u64) -> bool {
-        if id <= self.floor || self.ahead.insert(id).is_some() {
-            return false;
+    /// Records the request number `id`, and raises the watermark as far as there is no gap.
+    fn record(&mut self, id: u64) -> Occurrence {
+        if id <= self.floor || self.ahead.contains(&id) {
+            return Occurrence::Duplicate;
         }
+        self.ahead.insert(id);
+
         if self.ahead.len() > AHEAD_MAX {
-            self.floor = self.ahead.get_min().map_or(self.floor, |first| first - 1);
+            // Give up on the requests in the first gap.
+            let after_gap = self.ahead.get_min().expect("the set is over its limit");
+            self.floor = after_gap - 1;
             self.unknown_through = self.unknown_through.max(self.floor);
         }
-        while self.ahead.remove(&(self.floor + 1)).is_some() {
+
+        while self.ahead.contains(&(self.floor + 1)) {
             self.floor += 1;
+            self.ahead.remove(&self.floor);
         }
-        true
+        Occurrence::First
     }
 }

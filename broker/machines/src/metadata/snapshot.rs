@@ -14,18 +14,19 @@ use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
 use super::bridge_leases::BridgeLease;
-use super::change::{
-    Bind, DeclareExchange, DeclareQueue, Parameter, SetPermissions, SetTopicPermission,
-};
+use super::catalog::{Catalog, VhostContents};
+use super::change::{Bind, DeclareExchange, DeclareQueue};
+use super::codec;
 use super::edit::Edit;
 use super::filters::ChangeFilters;
-use super::objects::{Exchange, Forgotten, Node, Placement, Queue, RevokedTokens, User, Vhost};
-use super::permission::{Access, Permission};
+use super::objects::{
+    Exchange, Forgotten, Node, Placement, Queue, RevokedTokens, TrackedConnection, User, Vhost,
+};
+use super::parameter::Parameter;
+use super::permission::{Access, Permission, SetPermissions, SetTopicPermission};
 use super::policy::{Policy, SetPolicy};
 use super::refusal::{Reason, Refusal};
 use super::requests::AppliedRequests;
-use super::view::{Catalog, VhostContents};
-use super::{Effect, TrackedConnection, codec};
 
 /// The size limit for a chunk that has more than one row.
 const CHUNK_LEN_MAX: usize = 1 << 20;
@@ -65,33 +66,41 @@ enum Row {
         id: u64,
         declared: DeclareExchange,
     },
-    Queue {
-        group: GroupId,
-        declared: DeclareQueue,
-        configured: u64,
-        may_have_dead_letters: bool,
-        /// An ended queue precedes any queue that has its name now.
-        is_ended: bool,
-        skipped_entries: Vec<u64>,
-    },
-    /// A queue with its group, its name and its placement epoch. In all else it is like the earlier
-    /// one with the last group. Most of very many queues are, and this row takes a tenth of the
-    /// time and space.
+    Queue(QueueRow),
+    /// A queue that differs from an earlier one, its model, only in its group, name and placement
+    /// epoch. The fields are those three, and the model's group. When there are very many queues,
+    /// most fit this row, which takes a tenth of the time and space.
     Like(GroupId, QueueName, u64, GroupId),
-    Store {
-        name: QueueName,
-        group: GroupId,
-        vhost: VhostName,
-        placement: Placement,
-        configured: u64,
-        skipped_entries: Vec<u64>,
-    },
-    /// With its [number](super::Binding::number).
+    Store(StoreRow),
+    /// A binding, with its [number](super::Binding::number).
     Binding(Bind, u64),
     Filters(ChangeFilters),
     Connection(SessionId, TrackedConnection),
     /// The last row, with the number of rows before it, so that missing ones are noticed.
     End(u64),
+}
+
+/// A client's queue or an ended queue: its declaration, and what has happened to it since.
+#[derive(Serialize, Deserialize)]
+struct QueueRow {
+    group: GroupId,
+    declared: DeclareQueue,
+    configured: u64,
+    may_have_dead_letters: bool,
+    /// The row of an ended queue precedes that of any queue that has its name now.
+    is_ended: bool,
+    skipped_entries: Vec<u64>,
+}
+
+/// A protocol's store.
+#[derive(Serialize, Deserialize)]
+struct StoreRow {
+    name: QueueName,
+    group: GroupId,
+    vhost: VhostName,
+    placement: Placement,
+    configured: u64,
+    skipped_entries: Vec<u64>,
 }
 
 /// What is wrong with a snapshot.
@@ -107,36 +116,71 @@ enum Error {
     Content(#[from] Refusal),
 }
 
+/// Encodes rows, and collects them in chunks.
 #[derive(Default)]
 struct Writer {
-    chunks: Vec<Bytes>,
-    chunk: Vec<u8>,
-    rows: u64,
+    full_chunks: Vec<Bytes>,
+    current_chunk: Vec<u8>,
+    row_count: u64,
 }
 
 impl Writer {
+    /// Appends a row. If it makes the current chunk too long, it begins the next one instead.
     fn push(&mut self, row: Row) {
-        let start = self.chunk.len();
-        codec::put(&mut self.chunk, &row, b'\n');
-        if start > 0 && self.chunk.len() > CHUNK_LEN_MAX {
-            self.chunks
-                .push(Bytes::copy_from_slice(&self.chunk[..start]));
-            self.chunk.drain(..start);
+        let row_start = self.current_chunk.len();
+        codec::append_json(&mut self.current_chunk, &row, b'\n');
+        self.row_count += 1;
+
+        if row_start > 0 && self.current_chunk.len() > CHUNK_LEN_MAX {
+            let earlier_rows = Bytes::copy_from_slice(&self.current_chunk[..row_start]);
+            self.full_chunks.push(earlier_rows);
+            self.current_chunk.drain(..row_start);
         }
-        self.rows += 1;
+    }
+
+    /// Appends the end marker, and returns all chunks.
+    fn finish(mut self) -> Vec<Bytes> {
+        self.push(Row::End(self.row_count));
+        self.full_chunks.push(self.current_chunk.into());
+        self.full_chunks
     }
 }
 
+/// Encodes the whole catalog as a snapshot. Each object comes after those that it refers to, and
+/// policies come before the queues and exchanges that they apply to.
 pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
-    let mut out = Writer::default();
-    out.push(Row::Header {
+    let mut writer = Writer::default();
+    writer.push(Row::Header {
         version: catalog.version(),
         cluster_id: catalog.cluster_id.clone(),
         token_key: catalog.token_key.clone(),
         routing_version: catalog.routing_version,
     });
+
+    write_nodes(catalog, &mut writer);
+    for vhost in catalog.vhosts() {
+        writer.push(Row::Vhost(Vhost::clone(vhost)));
+    }
+    write_accounts(catalog, &mut writer);
+    write_parameters_and_policies(catalog, &mut writer);
+    write_exchanges(catalog, &mut writer);
+    write_queues(catalog, &mut writer);
+    write_stores(catalog, &mut writer);
+    write_bindings_and_filters(catalog, &mut writer);
+    for (session, connection) in &catalog.connections {
+        writer.push(Row::Connection(
+            *session,
+            TrackedConnection::clone(connection),
+        ));
+    }
+
+    writer.finish()
+}
+
+/// Writes the nodes' applied requests, the members and the forgotten nodes.
+fn write_nodes(catalog: &Catalog, writer: &mut Writer) {
     for (node, applied) in &catalog.requests.nodes {
-        out.push(Row::Requests {
+        writer.push(Row::Requests {
             node: *node,
             incarnation: applied.incarnation,
             floor: applied.floor,
@@ -150,22 +194,24 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
         });
     }
     for node in catalog.nodes.values() {
-        out.push(Row::Node(Node::clone(node)));
+        writer.push(Row::Node(Node::clone(node)));
     }
     for (node, forgotten) in &catalog.forgotten {
-        out.push(Row::Forgotten(*node, Forgotten::clone(forgotten)));
+        writer.push(Row::Forgotten(*node, Forgotten::clone(forgotten)));
     }
-    for space in catalog.vhosts.values() {
-        out.push(Row::Vhost(Vhost::clone(&space.vhost)));
-    }
+}
+
+/// Writes the users, the revoked tokens, the permissions and the topic permissions.
+fn write_accounts(catalog: &Catalog, writer: &mut Writer) {
     for user in catalog.users.values() {
-        out.push(Row::User(User::clone(user)));
+        writer.push(Row::User(User::clone(user)));
     }
     for (bucket, tokens) in &catalog.revoked_tokens {
-        out.push(Row::RevokedTokens(*bucket, RevokedTokens::clone(tokens)));
+        writer.push(Row::RevokedTokens(*bucket, RevokedTokens::clone(tokens)));
     }
+
     for ((user, vhost), permission) in &catalog.permissions {
-        out.push(Row::Permissions(SetPermissions {
+        writer.push(Row::Permissions(SetPermissions {
             user: user.clone(),
             vhost: vhost.clone(),
             configure: permission.text(Access::Configure).to_owned(),
@@ -173,104 +219,131 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
             read: permission.text(Access::Read).to_owned(),
         }));
     }
-    write_settings(catalog, &mut out);
-    for exchange in catalog
-        .vhosts
-        .values()
-        .flat_map(|space| space.exchanges.values())
-    {
-        out.push(Row::Exchange {
-            id: exchange.id,
-            declared: declared_exchange(catalog, exchange),
-        });
+    for ((user, vhost), permissions) in &catalog.topic_permissions {
+        for (exchange, permission) in permissions.iter() {
+            writer.push(Row::TopicPermission(SetTopicPermission {
+                user: user.clone(),
+                vhost: vhost.clone(),
+                exchange: exchange.clone(),
+                write: permission.text(Access::Write).to_owned(),
+                read: permission.text(Access::Read).to_owned(),
+            }));
+        }
     }
-    write_queues(catalog, &mut out);
-    for store in catalog
-        .vhosts
-        .keys()
-        .flat_map(|vhost| catalog.stores(vhost))
-    {
-        let Queue {
-            group,
-            vhost,
-            name,
-            placement,
-            configured,
-            skipped_entries,
-            ..
-        } = Queue::clone(store);
-        out.push(Row::Store {
-            group,
-            vhost,
-            name,
-            placement,
-            configured,
-            skipped_entries,
-        });
+}
+
+/// Writes the bridge leases, the runtime parameters and the policies.
+fn write_parameters_and_policies(catalog: &Catalog, writer: &mut Writer) {
+    for (bridge, lease) in catalog.bridge_leases() {
+        writer.push(Row::BridgeLease(bridge, lease));
     }
-    for binding in catalog
-        .vhosts
-        .values()
-        .flat_map(|space| space.bindings.values())
-    {
-        out.push(Row::Binding(binding.to_bind(), binding.number));
+    for parameter in catalog.parameters.values() {
+        writer.push(Row::Parameter(Parameter::clone(parameter)));
+    }
+    for contents in catalog.vhosts.values() {
+        for policy in contents.policies.values() {
+            writer.push(Row::Policy(policy.set.clone()));
+        }
+    }
+}
+
+/// Writes the exchanges. An exchange's row also stands for its hidden queue.
+fn write_exchanges(catalog: &Catalog, writer: &mut Writer) {
+    for contents in catalog.vhosts.values() {
+        for exchange in contents.exchanges.values() {
+            writer.push(Row::Exchange {
+                id: exchange.id,
+                declared: declared_exchange(catalog, exchange),
+            });
+        }
+    }
+}
+
+/// Writes the clients' queues and the ended queues, each as a [`Row::Like`] if that is possible.
+fn write_queues(catalog: &Catalog, writer: &mut Writer) {
+    // For each likeness, the group of the first queue that has it.
+    let mut models = FxHashMap::default();
+
+    for queue in catalog.all_queues() {
+        if queue.is_hidden() && !queue.is_ended() {
+            continue;
+        }
+
+        let mut model = queue.group;
+        if let Some(likeness) = Likeness::of(queue) {
+            model = *models.entry(likeness).or_insert(queue.group);
+        }
+
+        if model == queue.group {
+            writer.push(Row::Queue(queue_row(queue)));
+        } else {
+            let name = queue.name.clone();
+            writer.push(Row::Like(queue.group, name, queue.placement_epoch(), model));
+        }
+    }
+}
+
+/// What a queue must have in common with another one to be written as a [`Row::Like`].
+#[derive(PartialEq, Eq, Hash)]
+struct Likeness<'a> {
+    vhost: &'a VhostName,
+    arguments: &'a [u8],
+    declared_durable: bool,
+    auto_delete: bool,
+    may_have_dead_letters: bool,
+    configured: u64,
+    /// The placement, with its epoch set to 0.
+    placement: Placement,
+}
+
+impl<'a> Likeness<'a> {
+    /// The queue's likeness; `None` for an unusual queue, which always gets a full row.
+    fn of(queue: &'a Queue) -> Option<Self> {
+        if queue.is_ended() || queue.is_transient() || !queue.skipped_entries.is_empty() {
+            return None;
+        }
+        Some(Self {
+            vhost: &queue.vhost,
+            arguments: queue.arguments.as_bytes(),
+            declared_durable: queue.declared_durable,
+            auto_delete: queue.auto_delete,
+            may_have_dead_letters: queue.may_have_dead_letters,
+            configured: queue.configured,
+            placement: with_epoch(queue.placement.clone(), 0),
+        })
+    }
+}
+
+fn write_stores(catalog: &Catalog, writer: &mut Writer) {
+    for vhost in catalog.vhosts.keys() {
+        for store in catalog.stores(vhost) {
+            writer.push(Row::Store(StoreRow {
+                name: store.name.clone(),
+                group: store.group,
+                vhost: store.vhost.clone(),
+                placement: store.placement.clone(),
+                configured: store.configured,
+                skipped_entries: store.skipped_entries.clone(),
+            }));
+        }
+    }
+}
+
+fn write_bindings_and_filters(catalog: &Catalog, writer: &mut Writer) {
+    for contents in catalog.vhosts.values() {
+        for binding in contents.bindings.values() {
+            writer.push(Row::Binding(binding.to_bind(), binding.number));
+        }
     }
     for (group, filters) in &catalog.filters {
-        filters
-            .to_changes(*group)
-            .for_each(|change| out.push(Row::Filters(change)));
-    }
-    for (session, connection) in &catalog.connections {
-        out.push(Row::Connection(
-            *session,
-            TrackedConnection::clone(connection),
-        ));
-    }
-    out.push(Row::End(out.rows));
-    out.chunks.push(out.chunk.into());
-    out.chunks
-}
-
-fn write_queues(catalog: &Catalog, out: &mut Writer) {
-    let mut models = FxHashMap::default();
-    for queue in catalog
-        .groups
-        .values()
-        .filter(|queue| !queue.is_hidden() || queue.is_ended())
-    {
-        let flags = (
-            queue.declared_durable,
-            queue.auto_delete,
-            queue.may_have_dead_letters,
-        );
-        let is_ordinary =
-            !(queue.is_ended() || queue.is_transient()) && queue.skipped_entries.is_empty();
-        let likeness = (
-            &queue.vhost,
-            queue.arguments.as_bytes(),
-            flags,
-            queue.configured,
-            with_epoch(queue.placement.clone(), 0),
-        );
-        let model = if is_ordinary {
-            *models.entry(likeness).or_insert(queue.group)
-        } else {
-            queue.group
-        };
-        out.push(match model == queue.group {
-            true => queue_row(queue),
-            false => Row::Like(
-                queue.group,
-                queue.name.clone(),
-                queue.placement_epoch(),
-                model,
-            ),
-        });
+        for change in filters.to_changes(*group) {
+            writer.push(Row::Filters(change));
+        }
     }
 }
 
-fn queue_row(queue: &Queue) -> Row {
-    Row::Queue {
+fn queue_row(queue: &Queue) -> QueueRow {
+    QueueRow {
         group: queue.group,
         declared: declared_queue(queue),
         configured: queue.configured,
@@ -280,6 +353,7 @@ fn queue_row(queue: &Queue) -> Row {
     }
 }
 
+/// `placement` with its placement epoch replaced by `epoch`. A transient placement has none.
 fn with_epoch(mut placement: Placement, epoch: u64) -> Placement {
     if let Placement::Replicated {
         placement_epoch, ..
@@ -290,37 +364,10 @@ fn with_epoch(mut placement: Placement, epoch: u64) -> Placement {
     placement
 }
 
-/// Policies must be written before the queues and exchanges that they apply to.
-fn write_settings(catalog: &Catalog, out: &mut Writer) {
-    for ((user, vhost), permissions) in &catalog.topics {
-        for (exchange, permission) in &permissions.0 {
-            out.push(Row::TopicPermission(SetTopicPermission {
-                user: user.clone(),
-                vhost: vhost.clone(),
-                exchange: exchange.clone(),
-                write: permission.text(Access::Write).to_owned(),
-                read: permission.text(Access::Read).to_owned(),
-            }));
-        }
-    }
-    for (bridge, lease) in catalog.bridge_leases() {
-        out.push(Row::BridgeLease(bridge, lease));
-    }
-    for parameter in catalog.parameters.values() {
-        out.push(Row::Parameter(Parameter::clone(parameter)));
-    }
-    for policy in catalog
-        .vhosts
-        .values()
-        .flat_map(|space| space.policies.values())
-    {
-        out.push(Row::Policy(policy.set.clone()));
-    }
-}
-
+/// The declaration that recreates `exchange`, with the current placement of its hidden queue.
 fn declared_exchange(catalog: &Catalog, exchange: &Exchange) -> DeclareExchange {
-    let delays = exchange
-        .own_group()
+    let hidden_queue = exchange
+        .hidden_queue_group()
         .and_then(|group| catalog.groups.get(&group));
     DeclareExchange {
         vhost: exchange.vhost.clone(),
@@ -330,10 +377,11 @@ fn declared_exchange(catalog: &Catalog, exchange: &Exchange) -> DeclareExchange 
         auto_delete: exchange.auto_delete,
         internal: exchange.internal,
         arguments: exchange.arguments.unpack(),
-        delays: delays.map(|queue| queue.placement.clone()),
+        delays: hidden_queue.map(|queue| queue.placement.clone()),
     }
 }
 
+/// The declaration that recreates `queue`, with its current placement.
 fn declared_queue(queue: &Queue) -> DeclareQueue {
     DeclareQueue {
         vhost: queue.vhost.clone(),
@@ -346,6 +394,7 @@ fn declared_queue(queue: &Queue) -> DeclareQueue {
     }
 }
 
+/// Decodes a snapshot into a catalog. Fails if the snapshot is damaged, or is from a newer build.
 pub(super) fn read(chunks: &[Bytes]) -> Result<Catalog, RestoreError> {
     let mut catalog = Catalog::default();
     match read_rows(&mut catalog, chunks) {
@@ -357,6 +406,7 @@ pub(super) fn read(chunks: &[Bytes]) -> Result<Catalog, RestoreError> {
     }
 }
 
+/// Fills an empty catalog from a snapshot. After an error, it has what was read until then.
 fn read_rows(catalog: &mut Catalog, chunks: &[Bytes]) -> Result<(), Error> {
     let lines = chunks.iter().flat_map(|chunk| codec::lines(chunk));
     let mut rows = lines.map(serde_json::from_slice::<Row>);
@@ -372,11 +422,13 @@ fn read_rows(catalog: &mut Catalog, chunks: &[Bytes]) -> Result<(), Error> {
     catalog.version = version;
     catalog.cluster_id = cluster_id;
     catalog.token_key = token_key;
+
     let mut found = 1;
     let expected = loop {
         match rows.next().transpose()? {
-            Some(Row::End(expected)) => break expected,
-            Some(row) => read_row(catalog, row)?,
+            Some(Row::End(row_count)) => break row_count,
+            Some(row) => restore_row(catalog, row)?,
+            // At least the end marker is missing.
             None => break found + 1,
         }
         found += 1;
@@ -392,13 +444,13 @@ fn read_rows(catalog: &mut Catalog, chunks: &[Bytes]) -> Result<(), Error> {
     Ok(())
 }
 
-fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
-    // Discard the effects of restoring a row: after a restore, `Catalog::changes_since` computes
-    // the effects.
-    let out = &mut Vec::new();
+/// Adds the object of one row to the catalog. Fails if the row refers to something that earlier
+/// rows do not contain.
+fn restore_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
+    // The effects are discarded: after a restore, `Catalog::changes_since` computes the right ones.
     let mut edit = Edit {
         catalog,
-        out,
+        effects: &mut Vec::new(),
         id: 0,
     };
     match row {
@@ -434,181 +486,90 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
         }
         Row::User(user) => edit.put_user(user),
         Row::RevokedTokens(bucket, tokens) => {
-            drop(edit.catalog.revoked_tokens.insert(bucket, Arc::new(tokens)))
+            edit.catalog.revoked_tokens.insert(bucket, Arc::new(tokens));
         }
         Row::Permissions(set) => {
             let permission = Permission::new(&set.configure, &set.write, &set.read);
             edit.put_permission(set.user, set.vhost, permission);
         }
         Row::TopicPermission(set) => edit.put_topic_permission(set),
-        Row::BridgeLease(bridge, lease) => drop(edit.catalog.bridge_leases.insert(bridge, lease)),
+        Row::BridgeLease(bridge, lease) => {
+            edit.catalog.bridge_leases.insert(bridge, lease);
+        }
         Row::Parameter(parameter) => {
             edit.catalog
                 .parameters
                 .insert(parameter.key(), parameter.into());
         }
         Row::Policy(set) => {
-            let space = edit
+            let contents = edit
                 .catalog
                 .vhosts
                 .get_mut(&*set.vhost)
                 .ok_or(Error::Order)?;
-            let key = (set.operator, set.name.clone());
-            space.policies.insert(key, Arc::new(Policy::new(set)));
+            let policy = Policy::new(set);
+            contents.policies.insert(policy.key(), Arc::new(policy));
         }
         Row::Exchange { id, declared } => {
             let Ok(kind) = declared.kind.parse() else {
                 return Err(Refusal::UnknownExchangeType(declared.kind).into());
             };
-            edit.catalog.space(&declared.vhost)?;
+            edit.catalog.expect_contents(&declared.vhost)?;
             edit.id = id;
             edit.add_exchange(kind, declared);
         }
-        Row::Queue {
-            group,
-            declared,
-            configured,
-            may_have_dead_letters,
-            is_ended,
-            skipped_entries,
-        } => {
-            edit.id = group;
-            let queue = edit
-                .add_queue(declared, Some(configured))
-                .ok_or(Error::Order)?;
-            edit.replace_queue(Queue {
-                may_have_dead_letters,
-                skipped_entries,
-                ..Queue::clone(&queue)
-            });
-            if is_ended {
-                edit.end_queue(group);
-            }
-        }
-        Row::Like(group, name, epoch, model) => {
-            let model = Queue::clone(edit.catalog.queue_by_group(model).ok_or(Error::Order)?);
-            let queue = Queue {
-                group,
-                name,
-                placement: with_epoch(model.placement.clone(), epoch),
-                ..model
-            };
-            read_row(edit.catalog, queue_row(&queue))?;
-        }
-        Row::Store {
-            group,
-            vhost,
-            name,
-            placement,
-            configured,
-            skipped_entries,
-        } => {
-            edit.catalog.space(&vhost)?;
-            edit.id = group;
-            edit.add_store(vhost, name, placement, configured);
-            let store = edit
+        Row::Queue(row) => restore_queue(&mut edit, row)?,
+        Row::Like(group, name, placement_epoch, model_group) => {
+            let model = edit
                 .catalog
-                .queue_by_group(group)
-                .cloned()
+                .queue_by_group(model_group)
                 .ok_or(Error::Order)?;
-            edit.skip_entries(&store, skipped_entries);
+            let mut row = queue_row(model);
+            row.group = group;
+            row.declared.name = name;
+            row.declared.placement = with_epoch(row.declared.placement, placement_epoch);
+            restore_queue(&mut edit, row)?;
         }
+        Row::Store(row) => restore_store(&mut edit, row)?,
         Row::Binding(bind, number) => edit.add_binding(bind, number),
         Row::Filters(change) => edit.change_filters(change),
-        Row::Connection(session, connection) => drop(
+        Row::Connection(session, connection) => {
             edit.catalog
                 .connections
-                .insert(session, Arc::new(connection)),
-        ),
+                .insert(session, Arc::new(connection));
+        }
     }
     Ok(())
 }
 
-/// Appends the effects that lead from the catalog `old` to `new`, for [`Catalog::changes_since`].
-pub(super) fn difference(old: &Catalog, new: &Catalog, out: &mut Vec<Effect>) {
-    for queue in old
-        .all_queues()
-        .filter(|queue| new.queue_by_group(queue.group).is_none())
-    {
-        out.push(Effect::QueueDeleted(queue.clone()));
+/// Declares the row's queue again under its old group, and repeats what has happened to it since.
+fn restore_queue(edit: &mut Edit<'_>, row: QueueRow) -> Result<(), Error> {
+    edit.id = row.group;
+    let queue = edit
+        .add_queue(row.declared, Some(row.configured))
+        .ok_or(Error::Order)?;
+    edit.replace_queue(Queue {
+        may_have_dead_letters: row.may_have_dead_letters,
+        skipped_entries: row.skipped_entries,
+        ..Queue::clone(&queue)
+    });
+    if row.is_ended {
+        edit.end_queue(row.group);
     }
-    for space in old.vhosts.values() {
-        out.extend(
-            space
-                .exchanges
-                .values()
-                .cloned()
-                .map(Effect::ExchangeDeleted),
-        );
-    }
-    for vhost in old
-        .vhosts()
-        .filter(|vhost| new.vhost(&vhost.name).is_none())
-    {
-        out.push(Effect::VhostDeleted(vhost.name.clone()));
-    }
-    for user in old.users().filter(|user| new.user(&user.name).is_none()) {
-        out.push(Effect::UserDeleted(user.name.clone()));
-    }
-    let live = |catalog: &Catalog, process| {
-        catalog
-            .nodes()
-            .any(|(_, node)| node.live && node.process == process)
-    };
-    for (_, node) in old
-        .nodes()
-        .filter(|(_, node)| node.live && !live(new, node.process))
-    {
-        out.push(Effect::NodeDown(node.process));
-    }
-    for (_, node) in new
-        .nodes()
-        .filter(|(_, node)| node.live && !live(old, node.process))
-    {
-        out.push(Effect::NodeUp(node.process));
-    }
-    let draining = |catalog: &Catalog, id| {
-        catalog
-            .nodes()
-            .any(|(node, known)| node == id && known.draining)
-    };
-    for (id, node) in new.nodes() {
-        if node.draining != draining(old, id) {
-            out.push(Effect::NodeDrains(id));
-        }
-    }
-    out.push(Effect::NodesChanged);
-    for space in new.vhosts.values() {
-        out.extend(
-            space
-                .exchanges
-                .values()
-                .cloned()
-                .map(Effect::ExchangeDeclared),
-        );
-        for binding in space.bindings.values() {
-            if let Some(exchange) = space.exchanges.get(&*binding.source) {
-                out.push(Effect::Bound {
-                    exchange: exchange.clone(),
-                    binding: binding.clone(),
-                });
-            }
-        }
-    }
-    for queue in new.all_queues() {
-        match old.queue_by_group(queue.group) {
-            None => out.push(Effect::QueueDeclared(queue.clone())),
-            Some(known) => {
-                if known.placement != queue.placement {
-                    out.push(Effect::QueuePlaced(queue.clone()));
-                }
-                if known.configured != queue.configured
-                    || known.purpose != queue.purpose
-                    || known.skipped_entries != queue.skipped_entries
-                {
-                    out.push(Effect::QueueConfigured(queue.clone()));
-                }
-            }
-        }
-    }
+    Ok(())
+}
+
+/// Declares the row's store again under its old group.
+fn restore_store(edit: &mut Edit<'_>, row: StoreRow) -> Result<(), Error> {
+    edit.catalog.expect_contents(&row.vhost)?;
+    edit.id = row.group;
+    edit.add_store(row.vhost, row.name, row.placement, row.configured);
+
+    let store = edit
+        .catalog
+        .queue_by_group(row.group)
+        .cloned()
+        .ok_or(Error::Order)?;
+    edit.set_skipped_entries(&store, row.skipped_entries);
+    Ok(())
 }

@@ -1,5 +1,5 @@
-//! Super streams. One is a direct exchange to which its partitions, which are streams, are bound in
-//! an order.
+//! Super streams. A super stream is a direct exchange with streams, its partitions, bound to it in
+//! a fixed order.
 //!
 //! The metadata know nothing more of it, so what AMQP clients declare in the same way is a super
 //! stream too.
@@ -9,57 +9,121 @@ use std::sync::Arc;
 
 use warren_model::name::VhostName;
 use warren_model::refusal::{Reason, Refusal};
+use warren_model::types::short_str::LEN_MAX;
 use warren_model::types::{Table, Value};
 use warren_proto::NodeId;
 use warren_proto::record::SessionId;
 
-use super::{
-    Bind, Binding, BulkPlacer, Catalog, Change, DeclareExchange, DeclareQueue, DeleteExchange,
-    Destination, Kind, NodeIncarnation, Placement, Queue, Resource, check_new_queue,
-    check_queue_name,
-};
+use super::arguments::Kind;
+use super::catalog::Catalog;
+use super::change::{Bind, Change, DeclareExchange, DeclareQueue, DeleteExchange};
+use super::checks::{check_new_queue, check_queue_name};
+use super::objects::{Binding, Destination, NodeIncarnation, Placement, Queue};
+use super::placement::BulkPlacer;
+use super::resource::Resource;
 
+/// The binding argument that gives a partition's position in its super stream.
 const ORDER: &str = "x-stream-partition-order";
 
-/// A stream with its binding.
+/// A stream with the binding that makes it a partition.
 type Partition<'a> = (&'a Arc<Queue>, &'a Arc<Binding>);
 
-/// A super stream that is to be made.
+/// A super stream that is to be created.
 #[derive(Clone, Debug)]
 pub struct SuperStream {
+    /// The name of the super stream, and so of its exchange.
     pub name: String,
     /// The name and the binding key of each partition.
     pub partitions: Vec<(String, String)>,
-    /// The arguments of each stream, with its type.
+    /// The arguments of each partition's stream, including its `x-queue-type`.
     pub arguments: Table,
 }
 
+/// What decides where a new super stream's partitions get their replicas, besides the catalog.
+#[derive(Clone, Copy, Debug)]
+pub struct PartitionPlacing<'a> {
+    /// The node that handles the request.
+    pub local: NodeId,
+    /// The configured members of the cluster, including those that have not started yet.
+    pub members: &'a [NodeId],
+    /// The nodes to avoid because they are slow.
+    pub lagging: &'a [NodeId],
+    /// The number of replicas, unless the arguments or a policy set it.
+    pub group_size: usize,
+}
+
 impl SuperStream {
-    /// The one change that makes it. The refusal is a [`Reason::Conflict`] if the exchange or a
-    /// stream exists already. `local`, `members`, `group_size` and `lagging` are for the
-    /// [`BulkPlacer`], and `queues_max` is the cluster's limit.
+    /// The one change that creates the exchange, the streams and their bindings. `queues_max` is
+    /// the cluster's limit on queues; 0: no limit.
+    ///
+    /// # Errors
+    ///
+    /// Refuses with [`Reason::Conflict`] if the exchange or a stream exists already, and with
+    /// [`Reason::PreconditionFailed`] if a name, key or argument is invalid or the limit is
+    /// reached.
     pub fn declaration(
         &self,
         catalog: &Catalog,
         vhost: &VhostName,
-        (local, members, group_size): (NodeId, &[NodeId], usize),
-        lagging: &[NodeId],
+        placing: PartitionPlacing<'_>,
         queues_max: u64,
     ) -> Result<Change, Refusal> {
-        let invalid = |text: String| Refusal::new(Reason::PreconditionFailed, text);
-        let exists = |resource: Resource| {
-            Err(Refusal::new(
-                Reason::Conflict,
-                format!("{resource} exists already"),
-            ))
-        };
-        let mut names = BTreeSet::new();
-        for name in self.partitions.iter().map(|(name, _)| name) {
-            if !names.insert(name) {
+        self.check_names_and_keys()?;
+        if catalog.exchange(vhost, &self.name).is_some() {
+            return Err(exists_already(&Resource::exchange(vhost, &self.name)));
+        }
+        let queue_count = catalog.groups.len() + self.partitions.len();
+        if queues_max > 0 && queue_count as u64 > queues_max {
+            return Err(invalid(format!(
+                "the cluster would have more than {queues_max} queues"
+            )));
+        }
+
+        let mut changes = vec![Change::DeclareExchange(DeclareExchange {
+            vhost: vhost.clone(),
+            name: self.name.as_str().into(),
+            kind: "direct".into(),
+            durable: true,
+            arguments: table_with("x-super-stream", true),
+            ..DeclareExchange::default()
+        })];
+
+        let mut placer = BulkPlacer::new(catalog.clone(), placing.lagging);
+        for ((name, key), order) in self.partitions.iter().zip(0_i64..) {
+            if catalog.queue(vhost, name).is_some() {
+                return Err(exists_already(&Resource::queue(vhost, name)));
+            }
+            let mut declare = self.unplaced_stream(vhost, name);
+            check_new_queue(&declare).map_err(|refusal| invalid(refusal.to_string()))?;
+            declare.placement =
+                placer.place(placing.local, placing.members, placing.group_size, &declare);
+
+            let bind = Bind {
+                vhost: vhost.clone(),
+                source: self.name.as_str().into(),
+                destination: Destination::Queue(declare.name.clone()),
+                routing_key: key.as_str().into(),
+                arguments: table_with(ORDER, order),
+                session: SessionId::SYSTEM,
+            };
+            changes.push(Change::DeclareQueue(declare));
+            changes.push(Change::Bind(bind));
+        }
+        Ok(Change::All(changes))
+    }
+
+    /// Checks that the partitions' names are distinct, and that all names and binding keys are
+    /// valid.
+    fn check_names_and_keys(&self) -> Result<(), Refusal> {
+        let mut partition_names = BTreeSet::new();
+        for (name, _) in &self.partitions {
+            let is_new = partition_names.insert(name);
+            if !is_new {
                 return Err(invalid(format!("the partition '{name}' is named twice")));
             }
         }
-        for name in names.iter().copied().chain([&self.name]) {
+
+        for name in partition_names.into_iter().chain([&self.name]) {
             check_queue_name(name).map_err(|refusal| invalid(refusal.to_string()))?;
             if name.is_empty() || name.contains(['\r', '\n']) {
                 return Err(invalid(format!(
@@ -67,132 +131,97 @@ impl SuperStream {
                 )));
             }
         }
-        if self
-            .partitions
-            .iter()
-            .any(|(_, key)| key.len() > warren_model::types::short_str::LEN_MAX)
-        {
+
+        if self.partitions.iter().any(|(_, key)| key.len() > LEN_MAX) {
             return Err(invalid("a binding key has more than 255 bytes".to_owned()));
         }
-        if catalog.exchange(vhost, &self.name).is_some() {
-            return exists(Resource::exchange(vhost, &self.name));
-        }
-        if queues_max > 0 && (catalog.all_queues().count() + names.len()) as u64 > queues_max {
-            return Err(invalid(format!(
-                "the cluster would have more than {queues_max} queues"
-            )));
-        }
-        let name = self.name.as_str().into();
-        let kind = "direct".into();
-        let arguments = table("x-super-stream", true);
-        let exchange = DeclareExchange {
+        Ok(())
+    }
+
+    /// The declaration of the partition `name`, with a dummy placement that the caller replaces.
+    fn unplaced_stream(&self, vhost: &VhostName, name: &str) -> DeclareQueue {
+        DeclareQueue {
             vhost: vhost.clone(),
-            name,
-            kind,
+            name: name.into(),
             durable: true,
-            arguments,
-            ..Default::default()
-        };
-        let mut changes = vec![Change::DeclareExchange(exchange)];
-        let mut placer = BulkPlacer::new(catalog.clone(), lagging);
-        for ((name, key), order) in self.partitions.iter().zip(0_i64..) {
-            if catalog.queue(vhost, name).is_some() {
-                return exists(Resource::queue(vhost, name));
+            auto_delete: false,
+            exclusive_owner: None,
+            arguments: self.arguments.clone(),
+            placement: Placement::Transient {
+                home: NodeIncarnation::default(),
+            },
+        }
+    }
+}
+
+impl Catalog {
+    /// The streams that are bound to the exchange `name`, each with its binding, in the order of
+    /// the partitions. Those that are bound without a position come last.
+    ///
+    /// # Errors
+    ///
+    /// Refuses with [`Reason::NotFound`] if the exchange does not exist.
+    pub fn partitions(&self, vhost: &str, name: &str) -> Result<Vec<Partition<'_>>, Refusal> {
+        self.expect_exchange(vhost, name)?;
+
+        let mut partitions = Vec::new();
+        for binding in self.bindings_from(vhost, name) {
+            if let Destination::Queue(queue_name) = &binding.destination
+                && let Some(queue) = self.queue(vhost, queue_name)
+                && queue.kind == Kind::Stream
+            {
+                partitions.push((queue, binding));
             }
-            let mut declare = DeclareQueue {
-                vhost: vhost.clone(),
-                name: name.as_str().into(),
-                durable: true,
-                auto_delete: false,
-                exclusive_owner: None,
-                arguments: self.arguments.clone(),
-                placement: Placement::Transient {
-                    home: NodeIncarnation {
-                        node: local,
-                        incarnation: 0,
-                    },
-                },
-            };
-            check_new_queue(&declare).map_err(|refusal| invalid(refusal.to_string()))?;
-            declare.placement = placer.place(local, members, group_size, &declare);
-            let bind = Bind {
-                vhost: vhost.clone(),
-                source: self.name.as_str().into(),
-                destination: Destination::Queue(declare.name.clone()),
-                routing_key: key.as_str().into(),
-                arguments: table(ORDER, order),
-                session: SessionId::SYSTEM,
-            };
-            changes.extend([Change::DeclareQueue(declare), Change::Bind(bind)]);
+        }
+
+        partitions.sort_by_cached_key(|(_, binding)| partition_order(binding).unwrap_or(i64::MAX));
+        Ok(partitions)
+    }
+
+    /// The one change that deletes a super stream with its partitions.
+    ///
+    /// # Errors
+    ///
+    /// Refuses if the exchange does not exist, or if a stream is bound to it without a position.
+    /// The exchange is no super stream then, and its streams must not be deleted with it.
+    pub fn super_stream_deletion(&self, vhost: &VhostName, name: &str) -> Result<Change, Refusal> {
+        let mut changes = vec![Change::DeleteExchange(DeleteExchange {
+            vhost: vhost.clone(),
+            name: name.into(),
+            if_unused: false,
+        })];
+
+        for (queue, binding) in self.partitions(vhost, name)? {
+            if binding.arguments.unpack().get(ORDER).is_none() {
+                return Err(invalid(format!(
+                    "'{name}' is no super stream: the stream '{}' is bound to it without {ORDER}",
+                    queue.name
+                )));
+            }
+            changes.push(Change::DeleteQueue { group: queue.group });
         }
         Ok(Change::All(changes))
     }
 }
 
-fn table(key: &'static str, value: impl Into<Value>) -> Table {
+/// The position that a binding gives its partition, as a number or as a number in a string.
+fn partition_order(binding: &Binding) -> Option<i64> {
+    let arguments = binding.arguments.unpack();
+    let order = arguments.get(ORDER)?;
+    order.as_i64().or_else(|| order.as_str()?.parse().ok())
+}
+
+/// A table with a single field.
+fn table_with(key: &'static str, value: impl Into<Value>) -> Table {
     let mut table = Table::new();
     table.insert(key, value);
     table
 }
 
-impl Catalog {
-    /// The number of streams in all vhosts.
-    pub fn stream_count(&self) -> usize {
-        self.streams
-    }
+fn invalid(text: String) -> Refusal {
+    Refusal::new(Reason::PreconditionFailed, text)
+}
 
-    /// The streams that are bound to an exchange, in their order.
-    pub fn partitions(&self, vhost: &str, name: &str) -> Result<Vec<Partition<'_>>, Refusal> {
-        self.expect_exchange(vhost, name)?;
-        let bound = self.bindings_from(vhost, name).filter_map(|binding| {
-            let Destination::Queue(queue) = &binding.destination else {
-                return None;
-            };
-            Some((
-                self.queue(vhost, queue)
-                    .filter(|queue| queue.kind == Kind::Stream)?,
-                binding,
-            ))
-        });
-        let mut partitions = Vec::from_iter(bound);
-        partitions.sort_by_cached_key(|(_, binding)| {
-            let number = |order: &Value| order.as_i64().or_else(|| order.as_str()?.parse().ok());
-            binding
-                .arguments
-                .unpack()
-                .get(ORDER)
-                .and_then(number)
-                .unwrap_or(i64::MAX)
-        });
-        Ok(partitions)
-    }
-
-    /// The one change that deletes a super stream with its partitions.
-    pub fn super_stream_deletion(&self, vhost: &VhostName, name: &str) -> Result<Change, Refusal> {
-        let partitions = self.partitions(vhost, name)?;
-        if let Some((queue, _)) = partitions
-            .iter()
-            .find(|(_, binding)| binding.arguments.unpack().get(ORDER).is_none())
-        {
-            let text = format!(
-                "'{name}' is no super stream: the stream '{}' is bound to it without {ORDER}",
-                queue.name
-            );
-            return Err(Refusal::new(Reason::PreconditionFailed, text));
-        }
-        let streams = partitions
-            .into_iter()
-            .map(|(queue, _)| Change::DeleteQueue { group: queue.group });
-        let exchange = DeleteExchange {
-            vhost: vhost.clone(),
-            name: name.into(),
-            if_unused: false,
-        };
-        Ok(Change::All(
-            [Change::DeleteExchange(exchange)]
-                .into_iter()
-                .chain(streams)
-                .collect(),
-        ))
-    }
+fn exists_already(resource: &Resource) -> Refusal {
+    Refusal::new(Reason::Conflict, format!("{resource} exists already"))
 }

@@ -103,10 +103,10 @@ impl Node {
                         .expect("what is deleted was declared");
                 }
                 Effect::Bound { exchange, binding } => {
-                    self.update(exchange, binding, Matcher::bind)
+                    self.update(exchange, binding, Matcher::bind);
                 }
                 Effect::Unbound { exchange, binding } => {
-                    self.update(exchange, binding, Matcher::unbind)
+                    self.update(exchange, binding, Matcher::unbind);
                 }
                 _ => {}
             }
@@ -321,7 +321,7 @@ fn group_ids_are_never_used_again() {
 fn permissions_are_searched_for_in_names() {
     let permission = Permission::new("^own-", "", "a|b");
     let check = |access, name, allowed| {
-        assert_eq!(permission.allows(access, name), allowed, "{access} {name}")
+        assert_eq!(permission.allows(access, name), allowed, "{access} {name}");
     };
     check(Access::Configure, "own-queue", true);
     check(Access::Configure, "not-own-queue", false);
@@ -600,11 +600,11 @@ fn repeated_requests_are_answered_and_not_repeated() {
 fn request_deduplication_state_is_bounded() {
     let mut requests = requests::Requests::default();
     let mut first = |id| {
-        requests.first_time(Request {
+        requests.record(Request {
             node: 1,
             incarnation: 1,
             id,
-        })
+        }) == requests::Occurrence::First
     };
     // Request 1 was lost, so all later requests follow a gap.
     assert!((2..=70_000).all(&mut first));
@@ -615,7 +615,11 @@ fn request_deduplication_state_is_bounded() {
         incarnation: 1,
         id: 1,
     };
-    assert_eq!(requests.first_outcome(lost), None, "it was never performed");
+    assert_eq!(
+        requests.first_outcome(lost),
+        requests::FirstOutcome::Unknown,
+        "it was never performed"
+    );
     assert!(
         requests
             .nodes

@@ -89,7 +89,7 @@ impl Admin {
     /// would take the snapshot of another type for a damaged one.
     fn check_snapshot(&self, group: GroupId, change: &Change) -> Result<(), Failure> {
         let catalog = self.view.catalog().dry_run([change].into_iter());
-        let catalog = catalog.map_err(|refused| Failure::invalid(refused.1.to_string()))?;
+        let catalog = catalog.map_err(|refused| Failure::invalid(refused.refusal.to_string()))?;
         let queue = catalog
             .queue_by_group(group)
             .expect("the change has declared it");

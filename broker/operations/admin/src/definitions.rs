@@ -295,8 +295,7 @@ impl Admin {
 fn dry_run(catalog: &Catalog, phases: &BTreeMap<Phase, Vec<PlannedChange>>) -> Result<(), Failure> {
     let mut changes: Vec<&PlannedChange> = phases.values().flatten().collect();
     while let Err(refused) = catalog.dry_run(changes.iter().map(|planned| &planned.change)) {
-        let (at, refusal) = *refused;
-        changes.remove(at).refused(refusal)?;
+        changes.remove(refused.position).refused(refused.refusal)?;
     }
     Ok(())
 }

@@ -319,7 +319,7 @@ impl Admin {
             let wanted = match node {
                 Some(node) => with(queue, node)?,
                 // The operator asks for a number now, whichever nodes were excluded before.
-                None => planned.filled(&[], queue.wanted().to_vec(), count, &usable),
+                None => planned.grow_replicas(&[], queue.wanted().to_vec(), count, &usable),
             };
             let grows = wanted.len() > queue.wanted().len();
             grows.then(|| {

@@ -26,7 +26,7 @@ use warren_bridge::migration::{Relays, shovel_name};
 use warren_config::Config;
 use warren_directory::clock;
 use warren_directory::one_shot::ask_queue;
-use warren_machines::metadata::migration::{Account, Migration, Stage, Switch, Way};
+use warren_machines::metadata::migration::{Migration, QueueTransfer, Stage, Switch, TransferMode};
 use warren_machines::metadata::{Access, Permission, View};
 use warren_model::name::VhostName;
 use warren_proto::record::Command;
@@ -70,7 +70,7 @@ pub(super) struct Migrations {
 #[derive(Serialize, Deserialize)]
 pub(super) struct Progress {
     stage: Stage,
-    accounts: BTreeMap<String, Account>,
+    accounts: BTreeMap<String, QueueTransfer>,
     notes: Vec<String>,
 }
 
@@ -224,7 +224,7 @@ impl Admin {
                         next.switch
                             .queues
                             .values_mut()
-                            .for_each(|account| account.way = Way::Copied);
+                            .for_each(|account| account.way = TransferMode::Copied);
                         next.switch.failure = ABANDONED.to_owned();
                         Ok(next)
                     })
@@ -766,7 +766,7 @@ fn backlogs(listing: &Listing) -> Vec<MovedRow> {
 fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionInfo]) -> MigrationRow {
     let (switch, stage) = (&record.switch, record.stage);
     let back: BTreeSet<String> = clients.iter().map(describe_own).collect();
-    let queue = |(name, account): (&String, &Account)| {
+    let queue = |(name, account): (&String, &QueueTransfer)| {
         let (found, moved, left) = (account.found, account.moved.count, account.left);
         let shovel = format!("the shovel '{}'", shovel_name(name));
         let remark = match account.way {
@@ -775,13 +775,13 @@ fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionInfo]) -> Migrat
                     "{shovel} brings what is at the source or arrives there, until you delete it"
                 )
             }
-            Way::Followed if stage != Stage::Done || left > 0 => {
+            TransferMode::Followed if stage != Stage::Done || left > 0 => {
                 format!("its messages follow by {shovel}, behind new ones")
             }
             _ if needs_shovel(account) => {
                 format!("what was left follows by {shovel}, and may have repeats")
             }
-            Way::Copied if stage.has_moved() && moved < found => {
+            TransferMode::Copied if stage.has_moved() && moved < found => {
                 "the missing messages have expired at the source".to_owned()
             }
             _ => String::new(),

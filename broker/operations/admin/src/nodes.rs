@@ -373,6 +373,6 @@ fn replace_replica(catalog: &Catalog, queue: &Arc<Queue>, node: NodeId, usable: 
     Move::to(
         catalog,
         queue,
-        catalog.filled(&excluded, others, queue.wanted().len(), usable),
+        catalog.grow_replicas(&excluded, others, queue.wanted().len(), usable),
     )
 }

@@ -259,7 +259,7 @@ impl Admin {
                 );
             }
             match unheard(replicas) {
-                _ if queue.moves().is_none() => {}
+                _ if queue.move_epoch().is_none() => {}
                 away if away.is_empty() => {
                     add(Kind::Moving, "they catch up with their leaders".to_owned())
                 }

@@ -12,7 +12,7 @@ use warren_admin::protocols::Verb;
 use warren_admin::verb;
 use warren_admin_api::{Cause, Failure, Request, Rows};
 use warren_config::rabbitmq_size;
-use warren_machines::metadata::{Kind, Queue, SuperStream};
+use warren_machines::metadata::{Kind, PartitionPlacing, Queue, SuperStream};
 use warren_machines::stream::{Groups, Page, Query};
 use warren_proto::queue::{StreamAnswer, StreamRequest, stream_request};
 use warren_proto::version;
@@ -463,19 +463,19 @@ async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
         .map(|key| (format!("{name}-{key}"), key))
         .collect();
     let (members, group_size) = admin.places();
-    let nodes = (admin.own_id(), &members[..], group_size);
+    let lagging = admin.lagging_peers();
+    let placing = PartitionPlacing {
+        local: admin.own_id(),
+        members: &members,
+        lagging: &lagging,
+        group_size,
+    };
     let super_stream = SuperStream {
         name: name.into(),
         partitions,
         arguments,
     };
-    let change = super_stream.declaration(
-        &admin.catalog(),
-        &vhost.into(),
-        nodes,
-        &admin.lagging_peers(),
-        0,
-    );
+    let change = super_stream.declaration(&admin.catalog(), &vhost.into(), placing, 0);
     admin
         .submit(change.map_err(|refusal| Failure::invalid(refusal.text))?)
         .await

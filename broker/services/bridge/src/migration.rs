@@ -8,7 +8,7 @@ use serde_json::json;
 use warren_client::Connection;
 use warren_codec::uri::Uri;
 use warren_machines::metadata::Parameter;
-use warren_machines::metadata::migration::{Account, Source};
+use warren_machines::metadata::migration::{QueueTransfer, Source};
 use warren_model::name::{VhostName, percent_encode};
 use warren_proto::tls::Settings;
 
@@ -44,7 +44,7 @@ pub fn shovel(
     source: &Source,
     login: Login<'_>,
     (vhost, queue): (&VhostName, &str),
-    account: &Account,
+    account: &QueueTransfer,
     is_stream: bool,
 ) -> Parameter {
     let mut value = json!({

@@ -1,6 +1,8 @@
 //! The table of queue arguments and policy keys: for each one its valid values, the queue types
 //! that support it, the setting that it determines, and how operators see that setting.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value as Json;
 use warren_model::message::deduplication::{self, KeyCache};
 use warren_model::name::RoutingKey;
@@ -8,280 +10,355 @@ use warren_model::types::short_str::LEN_MAX;
 use warren_model::types::{Table, Value};
 use warren_proto::version;
 
-use super::{Arguments, DeadLetterStrategy, DelayedRetry, Grouping, Kind, LeaderLocator, Overflow};
-use crate::metadata::policy::{Definition, checks};
+use super::argument_values::{self as values, InvalidValue};
+use super::policy_values;
+use crate::queue_settings::{
+    Arguments, DeadLetterStrategy, DelayedRetry, Grouping, Kind, LeaderLocator, Overflow,
+};
+
+/// The keys and values of a policy, as a JSON object.
+pub type Definition = serde_json::Map<String, Json>;
 
 /// The arguments and policy keys of RabbitMQ 4.3 and its plugins, plus the mirroring keys of older
-/// versions. Arguments are checked in this order.
+/// versions. Arguments are checked in this order. The methods of [`Key`] explain the parts of a
+/// row.
 pub(super) static KEYS: &[Key] = &[
     key("x-expires")
-        .argument(CQ, super::expires)
-        .policy(CQ, checks::positive, "queue expiry")
+        .argument(CLASSIC_QUORUM, values::check_queue_expiry)
+        .policy(CLASSIC_QUORUM, policy_values::is_positive, "queue expiry")
         .operator(i64::min)
-        .read(ALL, |to, given| to.expires_ms = given.lower())
-        .show(2, |from, _| from.expires_ms.map(Json::from)),
-    key("x-message-ttl")
-        .argument(CQ, super::expiry)
-        .policy(CQ, checks::natural, "message TTL")
-        .operator(i64::min)
-        .read(ALL, |to, given| to.message_ttl_ms = given.lower())
-        .show(1, |from, _| from.message_ttl_ms.map(Json::from)),
-    key("x-dead-letter-exchange")
-        .argument(CQ, super::longstr)
-        .policy(CQ, checks::text, "dead letter exchange name")
-        .read(ALL, |to, given| {
-            to.dead_letter_exchange = given.text().map(Into::into)
+        .read(ALL, |settings, given| {
+            settings.expires_ms = given.lower_number();
         })
-        .show(6, |from, _| {
-            from.dead_letter_exchange.as_deref().map(Json::from)
+        .show(2, |settings, _| settings.expires_ms.map(Json::from)),
+    key("x-message-ttl")
+        .argument(CLASSIC_QUORUM, values::check_ttl)
+        .policy(CLASSIC_QUORUM, policy_values::is_natural, "message TTL")
+        .operator(i64::min)
+        .read(ALL, |settings, given| {
+            settings.message_ttl_ms = given.lower_number();
+        })
+        .show(1, |settings, _| settings.message_ttl_ms.map(Json::from)),
+    key("x-dead-letter-exchange")
+        .argument(CLASSIC_QUORUM, values::check_string)
+        .policy(
+            CLASSIC_QUORUM,
+            policy_values::is_name,
+            "dead letter exchange name",
+        )
+        .read(ALL, |settings, given| {
+            settings.dead_letter_exchange = given.text().map(Into::into);
+        })
+        .show(6, |settings, _| {
+            settings.dead_letter_exchange.as_deref().map(Json::from)
         }),
     key("x-dead-letter-routing-key")
-        .argument(CQ, super::dead_letter_routing_key)
-        .policy(CQ, checks::text, "dead letter routing key")
-        .read(ALL, |to, given| {
-            to.dead_letter_routing_key = given.routing_key()
+        .argument(CLASSIC_QUORUM, values::check_dead_letter_key)
+        .policy(
+            CLASSIC_QUORUM,
+            policy_values::is_name,
+            "dead letter routing key",
+        )
+        .read(ALL, |settings, given| {
+            settings.dead_letter_routing_key = given.routing_key();
         })
-        .show(7, |from, _| {
-            from.dead_letter_routing_key.as_deref().map(Json::from)
+        .show(7, |settings, _| {
+            settings.dead_letter_routing_key.as_deref().map(Json::from)
         }),
     key("x-dead-letter-strategy")
-        .argument(Q, super::dead_letter_strategy)
-        .policy(Q, checks::strategy, "dead letter strategy")
-        .read(Q, |to, given| {
-            to.dead_letter_strategy = given.dead_letter_strategy()
+        .argument(QUORUM, values::check_dead_letter_strategy)
+        .policy(
+            QUORUM,
+            policy_values::is_dead_letter_strategy,
+            "dead letter strategy",
+        )
+        .read(QUORUM, |settings, given| {
+            settings.dead_letter_strategy = given.dead_letter_strategy();
         })
         .show(8, show_dead_letter_strategy),
     key("x-max-length")
-        .argument(CQ, super::natural)
-        .policy(CQ, checks::natural, "maximum length")
+        .argument(CLASSIC_QUORUM, values::check_natural)
+        .policy(CLASSIC_QUORUM, policy_values::is_natural, "maximum length")
         .operator(i64::min)
-        .read(ALL, |to, given| to.len_max = given.lower())
-        .show(3, |from, _| from.len_max.map(Json::from)),
+        .read(ALL, |settings, given| {
+            settings.len_max = given.lower_number();
+        })
+        .show(3, |settings, _| settings.len_max.map(Json::from)),
     key("x-max-length-bytes")
-        .argument(ALL, super::natural)
-        .policy(ALL, checks::natural, "maximum length in bytes")
+        .argument(ALL, values::check_natural)
+        .policy(ALL, policy_values::is_natural, "maximum length in bytes")
         .operator(i64::min)
-        .read(ALL, |to, given| to.bytes_max = given.bytes_max())
-        .show(4, |from, _| from.bytes_max.map(Json::from)),
+        .read(ALL, |settings, given| {
+            settings.bytes_max = given.bytes_max();
+        })
+        .show(4, |settings, _| settings.bytes_max.map(Json::from)),
     key("x-max-in-memory-length")
-        .argument(Q, super::natural)
-        .policy(Q, checks::natural, "maximum memory in bytes")
+        .argument(QUORUM, values::check_natural)
+        .policy(QUORUM, policy_values::is_natural, "maximum memory in bytes")
         .operator(i64::min),
     key("x-max-in-memory-bytes")
-        .argument(Q, super::natural)
-        .policy(Q, checks::natural, "maximum memory in bytes")
+        .argument(QUORUM, values::check_natural)
+        .policy(QUORUM, policy_values::is_natural, "maximum memory in bytes")
         .operator(i64::min),
     // This argument has no effect on quorum queues, whose priority levels are fixed.
     key("x-max-priority")
-        .argument(CQ, super::max_priority)
-        .read(ALL, |to, given| to.priority_max = given.argument())
-        .show(11, |from, _| from.priority_max.map(Json::from)),
+        .argument(CLASSIC_QUORUM, values::check_max_priority)
+        .read(ALL, |settings, given| {
+            settings.priority_max = given.argument();
+        })
+        .show(11, |settings, _| settings.priority_max.map(Json::from)),
     key("x-overflow")
-        .argument(CQ, super::overflow)
-        .policy(CQ, checks::overflow, "overflow value")
+        .argument(CLASSIC_QUORUM, values::check_overflow)
+        .policy(CLASSIC_QUORUM, policy_values::is_overflow, "overflow value")
         .operator(operator_wins)
-        .read(ALL, |to, given| to.overflow = given.overflow())
-        .show(5, |from, _| Some(overflow_name(from.overflow).into())),
+        .read(ALL, |settings, given| settings.overflow = given.overflow())
+        .show(5, |settings, _| {
+            Some(overflow_name(settings.overflow).into())
+        }),
     key("x-queue-mode")
-        .argument(C, super::anything)
-        .policy(C, checks::mode, "queue-mode value"),
+        .argument(CLASSIC, values::accept_any)
+        .policy(CLASSIC, policy_values::is_queue_mode, "queue-mode value"),
     key("x-queue-version")
-        .argument(C, super::queue_version)
-        .policy(ALL, checks::version, "queue-version value")
+        .argument(CLASSIC, values::check_queue_version)
+        .policy(ALL, policy_values::is_queue_version, "queue-version value")
         .operator(operator_wins),
     key("x-single-active-consumer")
-        .argument(CQ, super::boolean)
-        .read(ALL, |to, given| to.single_active_consumer = given.is_true())
-        .show(12, |from, _| {
-            from.single_active_consumer.then_some(Json::Bool(true))
+        .argument(CLASSIC_QUORUM, values::check_boolean)
+        .read(ALL, |settings, given| {
+            settings.single_active_consumer = given.is_true();
+        })
+        .show(12, |settings, _| {
+            settings.single_active_consumer.then_some(Json::Bool(true))
         }),
-    key("x-queue-type").argument(ALL, super::queue_type),
+    key("x-queue-type").argument(ALL, values::check_queue_type),
     key("x-quorum-initial-group-size")
-        .argument(Q, super::positive)
-        .read(CQ, |to, given| to.group_size = given.argument())
-        .show(20, |from, kind| {
-            from.group_size
-                .filter(|_| kind != Kind::Stream)
-                .map(Json::from)
+        .argument(QUORUM, values::check_positive)
+        .read(CLASSIC_QUORUM, |settings, given| {
+            settings.group_size = given.argument();
+        })
+        .show(20, |settings, kind| match kind {
+            Kind::Classic | Kind::Quorum => settings.group_size.map(Json::from),
+            Kind::Stream => None,
         }),
     key("x-delivery-limit")
-        .argument(Q, super::anything)
-        .policy(Q, checks::integer, "delivery limit")
+        .argument(QUORUM, values::accept_any)
+        .policy(QUORUM, policy_values::is_integer, "delivery limit")
         .operator(stricter_limit)
-        .read(Q, |to, given| to.delivery_limit = given.delivery_limit())
-        .show(9, |from, _| from.delivery_limit.map(Json::from)),
+        .read(QUORUM, |settings, given| {
+            settings.delivery_limit = given.delivery_limit();
+        })
+        .show(9, |settings, _| settings.delivery_limit.map(Json::from)),
     key("x-consumer-timeout")
-        .argument(Q, super::natural)
-        .policy(ALL, checks::natural, "consumer timeout")
-        .read(ALL, |to, given| {
-            to.consumer_timeout_ms = given.argument_or_policy()
+        .argument(QUORUM, values::check_natural)
+        .policy(ALL, policy_values::is_natural, "consumer timeout")
+        .read(ALL, |settings, given| {
+            settings.consumer_timeout_ms = given.argument_or_policy();
         })
-        .show(10, |from, _| from.consumer_timeout_ms.map(Json::from)),
+        .show(10, |settings, _| {
+            settings.consumer_timeout_ms.map(Json::from)
+        }),
     key("x-consumer-disconnected-timeout")
-        .argument(Q, super::natural)
-        .policy(ALL, checks::natural, "consumer disconnected timeout")
-        .read(Q, |to, given| {
-            to.disconnected_timeout_ms = given.argument_or_policy()
-        })
-        .show(18, |from, _| from.disconnected_timeout_ms.map(Json::from)),
-    key("x-delayed-retry-type")
-        .argument(Q, super::anything)
+        .argument(QUORUM, values::check_natural)
         .policy(
             ALL,
-            checks::retry_type,
+            policy_values::is_natural,
+            "consumer disconnected timeout",
+        )
+        .read(QUORUM, |settings, given| {
+            settings.disconnected_timeout_ms = given.argument_or_policy();
+        })
+        .show(18, |settings, _| {
+            settings.disconnected_timeout_ms.map(Json::from)
+        }),
+    key("x-delayed-retry-type")
+        .argument(QUORUM, values::accept_any)
+        .policy(
+            ALL,
+            policy_values::is_retry_type,
             "delayed retry type. Must be one of: all, failed, returned, disabled",
         )
         .operator(operator_wins)
-        .read(Q, |to, given| to.delayed_retry = given.delayed_retry())
+        .read(QUORUM, |settings, given| {
+            settings.delayed_retry = given.delayed_retry();
+        })
         .show(17, show_delayed_retry_type),
     key("x-delayed-retry-min")
-        .argument(Q, super::anything)
+        .argument(QUORUM, values::accept_any)
         .policy(
             ALL,
-            checks::positive,
+            policy_values::is_positive,
             "delayed retry minimum delay. Must be a positive integer",
         )
         .operator(i64::max)
-        .show(13, |from, _| {
-            from.delayed_retry.map(|retry| retry.min_ms.into())
+        .show(13, |settings, _| {
+            settings.delayed_retry.map(|retry| retry.min_ms.into())
         }),
     key("x-delayed-retry-max")
-        .argument(Q, super::anything)
+        .argument(QUORUM, values::accept_any)
         .policy(
             ALL,
-            checks::positive,
+            policy_values::is_positive,
             "delayed retry maximum delay. Must be a positive integer",
         )
         .operator(i64::min)
-        .show(14, |from, _| {
-            from.delayed_retry.map(|retry| retry.max_ms.into())
+        .show(14, |settings, _| {
+            settings.delayed_retry.map(|retry| retry.max_ms.into())
         }),
     key("x-max-age")
-        .argument(S, super::max_age)
-        .policy(S, checks::max_age, "max age")
-        .read(S, |to, given| to.age_max_ms = given.age_ms())
-        .show(15, |from, _| {
-            from.age_max_ms
+        .argument(STREAM, values::check_max_age)
+        .policy(STREAM, policy_values::is_max_age, "max age")
+        .read(STREAM, |settings, given| {
+            settings.age_max_ms = given.age_ms();
+        })
+        .show(15, |settings, _| {
+            settings
+                .age_max_ms
                 .map(|age_ms| format!("{}s", age_ms / 1_000).into())
         }),
     key("x-stream-max-segment-size-bytes")
-        .argument(S, super::natural)
-        .policy(S, checks::segment_size, "segment size")
-        .read(S, |to, given| to.segment_bytes = given.policy_or_argument())
-        .show(16, |from, _| from.segment_bytes.map(Json::from)),
+        .argument(STREAM, values::check_natural)
+        .policy(STREAM, policy_values::is_segment_size, "segment size")
+        .read(STREAM, |settings, given| {
+            settings.segment_bytes = given.policy_or_argument();
+        })
+        .show(16, |settings, _| settings.segment_bytes.map(Json::from)),
     key("x-stream-filter-size-bytes")
-        .argument(S, super::natural)
+        .argument(STREAM, values::check_natural)
         .policy(
             ALL,
-            checks::filter_size,
+            policy_values::is_filter_size,
             "filter size. Valid range is 16-255",
         ),
     key("x-initial-cluster-size")
-        .argument(S, super::positive)
-        .policy(S, checks::natural, "cluster size")
-        .read(S, |to, given| to.group_size = given.policy_or_argument())
-        .show(21, |from, kind| {
-            from.group_size
-                .filter(|_| kind == Kind::Stream)
-                .map(Json::from)
+        .argument(STREAM, values::check_positive)
+        .policy(STREAM, policy_values::is_natural, "cluster size")
+        .read(STREAM, |settings, given| {
+            settings.group_size = given.policy_or_argument();
+        })
+        .show(21, |settings, kind| match kind {
+            Kind::Stream => settings.group_size.map(Json::from),
+            Kind::Classic | Kind::Quorum => None,
         }),
     key("x-message-deduplication")
-        .argument(CQ, super::boolean)
-        .read(ALL, |to, given| to.deduplicates = given.is_true())
-        .show(19, |from, _| from.deduplicates.then_some(Json::Bool(true))),
+        .argument(CLASSIC_QUORUM, values::check_boolean)
+        .read(ALL, |settings, given| {
+            settings.deduplicates = given.is_true();
+        })
+        .show(19, |settings, _| {
+            settings.deduplicates.then_some(Json::Bool(true))
+        }),
     key(deduplication::TTL)
         .since(version::MESSAGE_GROUPS)
-        .argument(CQ, |value, table| {
-            super::key_cache(deduplication::TTL, value, table)
+        .argument(CLASSIC_QUORUM, |value, table| {
+            values::check_key_cache(deduplication::TTL, value, table)
         })
-        .read(CQ, |to, given| {
-            to.key_cache = given.key_cache().filter(|_| to.deduplicates)
+        .read(CLASSIC_QUORUM, |settings, given| {
+            if settings.deduplicates {
+                settings.key_cache = given.key_cache();
+            }
         })
-        .show(24, |from, _| {
-            from.key_cache.as_ref()?.ttl_ms.map(Json::from)
+        .show(24, |settings, _| {
+            settings.key_cache.as_ref()?.ttl_ms.map(Json::from)
         }),
     key(deduplication::SIZE)
         .since(version::MESSAGE_GROUPS)
-        .argument(CQ, |value, table| {
-            super::key_cache(deduplication::SIZE, value, table)
+        .argument(CLASSIC_QUORUM, |value, table| {
+            values::check_key_cache(deduplication::SIZE, value, table)
         })
-        .show(25, |from, _| Some(from.key_cache.as_ref()?.len_max.into())),
+        .show(25, |settings, _| {
+            Some(settings.key_cache.as_ref()?.len_max.into())
+        }),
     key(deduplication::HEADER)
         .since(version::MESSAGE_GROUPS)
-        .argument(CQ, |value, table| {
-            super::key_cache(deduplication::HEADER, value, table)
+        .argument(CLASSIC_QUORUM, |value, table| {
+            values::check_key_cache(deduplication::HEADER, value, table)
         })
-        .show(26, |from, _| {
-            Some(Json::from(&*from.key_cache.as_ref()?.header))
+        .show(26, |settings, _| {
+            Some(Json::from(&*settings.key_cache.as_ref()?.header))
         }),
-    key(super::GROUP_BY)
+    key(values::GROUP_BY)
         .since(version::MESSAGE_GROUPS)
-        .argument(ALL, super::group_by)
+        .argument(ALL, values::check_group_by)
         .policy(
-            CQ,
-            checks::group_by,
+            CLASSIC_QUORUM,
+            policy_values::is_group_by,
             "message group key. Must be one of: routing-key, header:NAME, correlation-id, user-id, \
              group-id",
         )
-        .read(CQ, |to, given| to.grouping = given.grouping())
-        .show(27, |from, _| {
-            Some(from.grouping.as_ref()?.by.to_string().into())
+        .read(CLASSIC_QUORUM, |settings, given| {
+            settings.grouping = given.grouping();
+        })
+        .show(27, |settings, _| {
+            Some(settings.grouping.as_ref()?.by.to_string().into())
         }),
     key(GROUP_CONCURRENCY)
         .since(version::MESSAGE_GROUPS)
-        .argument(ALL, super::group_concurrency)
+        .argument(ALL, values::check_group_concurrency)
         .policy(
-            CQ,
-            checks::natural,
+            CLASSIC_QUORUM,
+            policy_values::is_natural,
             "message group concurrency. Must be a positive integer, or 0 for no limit",
         )
-        .show(28, |from, _| {
-            Some(from.grouping.as_ref()?.concurrency.into())
+        .show(28, |settings, _| {
+            Some(settings.grouping.as_ref()?.concurrency.into())
         }),
     key("x-queue-leader-locator")
-        .argument(ALL, super::leader_locator)
-        .policy(ALL, checks::locator, "queue leader locator value")
-        .read(ALL, |to, given| to.leader_locator = given.leader_locator())
+        .argument(ALL, values::check_leader_locator)
+        .policy(
+            ALL,
+            policy_values::is_leader_locator,
+            "queue leader locator value",
+        )
+        .read(ALL, |settings, given| {
+            settings.leader_locator = given.leader_locator();
+        })
         .show(22, show_leader_locator),
     key("x-queue-master-locator")
-        .argument(C, super::anything)
-        .policy(C, checks::text, "queue master locator value"),
-    key("alternate-exchange").policy(ALL, checks::text, "alternate exchange name"),
-    key("federation-upstream").policy(ALL, checks::text, "federation upstream name"),
+        .argument(CLASSIC, values::accept_any)
+        .policy(
+            CLASSIC,
+            policy_values::is_name,
+            "queue master locator value",
+        ),
+    key("alternate-exchange").policy(ALL, policy_values::is_name, "alternate exchange name"),
+    key("federation-upstream").policy(ALL, policy_values::is_name, "federation upstream name"),
     key("federation-upstream-pattern").policy(
         ALL,
-        checks::text,
+        policy_values::is_name,
         "federation upstream name pattern",
     ),
-    key("federation-upstream-set").policy(ALL, checks::text, "federation upstream set name"),
-    key("filter-field-names").policy(QS, checks::anything, "list of filter fields"),
+    key("federation-upstream-set").policy(
+        ALL,
+        policy_values::is_name,
+        "federation upstream set name",
+    ),
+    key("filter-field-names").policy(
+        QUORUM_STREAM,
+        policy_values::is_any,
+        "list of filter fields",
+    ),
     key("ha-mode")
-        .policy(C, checks::text, "ha-mode")
+        .policy(CLASSIC, policy_values::is_name, "ha-mode")
         .operator(operator_wins),
     key("ha-params")
-        .policy(C, checks::anything, "ha-params")
+        .policy(CLASSIC, policy_values::is_any, "ha-params")
         .operator(operator_wins),
-    key("ha-promote-on-failure").policy(C, checks::text, "ha-promote-on-failure"),
-    key("ha-promote-on-shutdown").policy(C, checks::text, "ha-promote-on-shutdown"),
-    key("ha-sync-batch-size").policy(ALL, checks::natural, "ha-sync-batch-size"),
+    key("ha-promote-on-failure").policy(CLASSIC, policy_values::is_name, "ha-promote-on-failure"),
+    key("ha-promote-on-shutdown").policy(CLASSIC, policy_values::is_name, "ha-promote-on-shutdown"),
+    key("ha-sync-batch-size").policy(ALL, policy_values::is_natural, "ha-sync-batch-size"),
     key("ha-sync-mode")
-        .policy(C, checks::text, "ha-sync-mode")
+        .policy(CLASSIC, policy_values::is_name, "ha-sync-mode")
         .operator(operator_wins),
-    key("routing-key").policy(ALL, checks::text, "routing key"),
-    key("shards-per-node").policy(ALL, checks::positive, "number of shards"),
+    key("routing-key").policy(ALL, policy_values::is_name, "routing key"),
+    key("shards-per-node").policy(ALL, policy_values::is_positive, "number of shards"),
     key("target-group-size")
-        .policy(Q, checks::positive, "qq target count value")
+        .policy(QUORUM, policy_values::is_positive, "qq target count value")
         .operator(i64::max)
-        .read(Q, |to, given| {
-            to.target_group_size = given.policy().max(
-                Given {
-                    name: "x-quorum-target-group-size",
-                    ..given
-                }
-                .argument(),
-            );
+        .read(QUORUM, |settings, given| {
+            let argument = given.for_key("x-quorum-target-group-size").argument();
+            settings.target_group_size = given.policy().max(argument);
         })
-        .show(23, |from, _| from.target_group_size.map(Json::from)),
+        .show(23, |settings, _| settings.target_group_size.map(Json::from)),
 ];
 
 const GROUP_CONCURRENCY: &str = "x-message-group-concurrency";
@@ -290,18 +367,19 @@ const DELIVERY_LIMIT_DEFAULT: u32 = 20;
 
 /// A set of queue types.
 type Kinds = &'static [Kind];
-const C: Kinds = &[Kind::Classic];
-const Q: Kinds = &[Kind::Quorum];
-const S: Kinds = &[Kind::Stream];
-const CQ: Kinds = &[Kind::Classic, Kind::Quorum];
-const QS: Kinds = &[Kind::Quorum, Kind::Stream];
+const CLASSIC: Kinds = &[Kind::Classic];
+const QUORUM: Kinds = &[Kind::Quorum];
+const STREAM: Kinds = &[Kind::Stream];
+const CLASSIC_QUORUM: Kinds = &[Kind::Classic, Kind::Quorum];
+const QUORUM_STREAM: Kinds = &[Kind::Quorum, Kind::Stream];
 const ALL: Kinds = &[Kind::Classic, Kind::Quorum, Kind::Stream];
 
-/// Checks one of a queue's arguments. The error is RabbitMQ's Erlang term.
-type Check = fn(&Value, &Table) -> Result<(), String>;
+/// Checks one of a queue's arguments. The table has all of them.
+type Check = fn(&Value, &Table) -> Result<(), InvalidValue>;
 /// Merges the numbers of a user policy and of an operator policy.
 type Merge = fn(i64, i64) -> i64;
-type Read = fn(&mut Arguments, Given<'_>);
+/// Fills a setting from the values that a queue is given for a key.
+type Read = fn(&mut Arguments, GivenValues<'_>);
 /// Returns a setting's effective value for a queue of the given type; `None` if the setting is not
 /// in effect.
 type Show = fn(&Arguments, Kind) -> Option<Json>;
@@ -322,16 +400,18 @@ pub(super) struct Key {
     show: Option<(u8, Show)>,
 }
 
+/// Where a policy key is allowed, and which values it may have.
 #[derive(Clone, Copy)]
 pub(crate) struct PolicyRule {
     /// The queue types that support the key. Queues of other types ignore the whole policy if it
     /// has this key.
     pub(crate) kinds: Kinds,
-    pub(crate) check: fn(&Json) -> bool,
+    pub(crate) is_valid: fn(&Json) -> bool,
     /// The name of the value in error texts, such as "overflow value".
     pub(crate) noun: &'static str,
 }
 
+/// Begins the row for the key `name`, which so far is allowed nowhere and has no effect.
 const fn key(name: &'static str) -> Key {
     Key {
         name,
@@ -345,6 +425,7 @@ const fn key(name: &'static str) -> Key {
 }
 
 impl Key {
+    /// Makes the key mean something only from this format version on.
     const fn since(mut self, version: u16) -> Self {
         self.since = version;
         self
@@ -357,9 +438,19 @@ impl Key {
         self
     }
 
-    /// Allows the key in user policies for these queue types, validated by `check`.
-    const fn policy(mut self, kinds: Kinds, check: fn(&Json) -> bool, noun: &'static str) -> Self {
-        self.policy = Some(PolicyRule { kinds, check, noun });
+    /// Allows the key in user policies for these queue types, with the values that `is_valid`
+    /// accepts.
+    const fn policy(
+        mut self,
+        kinds: Kinds,
+        is_valid: fn(&Json) -> bool,
+        noun: &'static str,
+    ) -> Self {
+        self.policy = Some(PolicyRule {
+            kinds,
+            is_valid,
+            noun,
+        });
         self
     }
 
@@ -393,48 +484,51 @@ impl Key {
     }
 
     /// Whether only queues of other types accept the argument.
-    pub(super) fn is_argument_of_others(&self, kind: Kind) -> bool {
+    pub(super) fn is_only_for_other_kinds(&self, kind: Kind) -> bool {
         self.argument
             .is_some_and(|(kinds, _)| !kinds.contains(&kind))
     }
 }
 
+/// The policy key that corresponds to the argument `name`.
 fn policy_key(name: &str) -> &str {
     name.strip_prefix("x-").unwrap_or(name)
 }
 
+/// The row of [`KEYS`] for a policy key.
+fn find_policy_key(key: &str) -> Option<&'static Key> {
+    KEYS.iter().find(|row| policy_key(row.name) == key)
+}
+
 /// The validation rule for a policy key; `None` if policies may not have this key.
 pub(crate) fn policy_rule(key: &str) -> Option<PolicyRule> {
-    KEYS.iter()
-        .find(|known| policy_key(known.name) == key)?
-        .policy
+    find_policy_key(key)?.policy
 }
 
 /// The format version that a policy with this key needs.
 pub(crate) fn policy_key_since(key: &str) -> u16 {
-    KEYS.iter()
-        .find(|known| policy_key(known.name) == key)
-        .map_or(version::FIRST, |known| known.since)
+    find_policy_key(key).map_or(version::FIRST, |row| row.since)
 }
 
 /// The function that merges a user's and an operator's value; `None` if operator policies may not
 /// have this key.
 pub(crate) fn operator_merge(key: &str) -> Option<Merge> {
-    KEYS.iter()
-        .find(|known| policy_key(known.name) == key)?
-        .operator
+    find_policy_key(key)?.operator
 }
 
+/// The [`Merge`] for keys whose value in an operator policy always overrides the user's.
 fn operator_wins(_user: i64, operator: i64) -> i64 {
     operator
 }
 
 /// The stricter of two limits, where a negative one means no limit.
 fn stricter_limit(one: i64, other: i64) -> i64 {
-    match (one < 0, other < 0) {
-        (false, false) => one.min(other),
-        (true, _) => other,
-        (false, true) => one,
+    if one < 0 {
+        other
+    } else if other < 0 {
+        one
+    } else {
+        one.min(other)
     }
 }
 
@@ -460,16 +554,13 @@ impl Arguments {
         version: u16,
     ) -> Self {
         let mut settings = Self::default();
-        for &Key {
-            name, read, since, ..
-        } in KEYS
-        {
-            if let Some((kinds, read)) = read
+        for row in KEYS {
+            if let Some((kinds, read)) = row.read
                 && kinds.contains(&kind)
-                && since <= version
+                && row.since <= version
             {
-                let given = Given {
-                    name,
+                let given = GivenValues {
+                    name: row.name,
                     kind,
                     arguments,
                     definition,
@@ -483,34 +574,45 @@ impl Arguments {
     /// The settings in effect for a queue of type `kind`, in display order. Each is named like its
     /// argument, without the prefix `x-`.
     pub fn effective(&self, kind: Kind) -> Vec<(&'static str, Json)> {
-        let shown = KEYS.iter().filter_map(|known| {
-            let (position, show) = known.show?;
-            Some((position, policy_key(known.name), show(self, kind)?))
-        });
-        let mut shown: Vec<_> = shown.collect();
-        shown.sort_by_key(|(position, _, _)| *position);
-        shown
-            .into_iter()
-            .map(|(_, name, value)| (name, value))
-            .collect()
+        let mut by_position = BTreeMap::new();
+        for row in KEYS {
+            if let Some((position, show)) = row.show
+                && let Some(value) = show(self, kind)
+            {
+                let earlier = by_position.insert(position, (policy_key(row.name), value));
+                assert!(
+                    earlier.is_none(),
+                    "two rows of KEYS are shown at {position}"
+                );
+            }
+        }
+        by_position.into_values().collect()
     }
 }
 
 /// The values that a queue's arguments and its policies give for the argument `name`. The methods
 /// choose between them.
 #[derive(Clone, Copy)]
-struct Given<'a> {
+struct GivenValues<'a> {
     name: &'static str,
     kind: Kind,
     arguments: &'a Table,
     definition: &'a Definition,
 }
 
-impl<'a> Given<'a> {
-    fn argument<T: TryFrom<i128>>(self) -> Option<T> {
-        T::try_from(super::integer(self.arguments.get(self.name)?)?).ok()
+impl<'a> GivenValues<'a> {
+    /// The values that the same queue is given for another key.
+    fn for_key(self, name: &'static str) -> Self {
+        Self { name, ..self }
     }
 
+    /// The argument's number; `None` if it is absent, no integer, or does not fit into `T`.
+    fn argument<T: TryFrom<i128>>(self) -> Option<T> {
+        let number = values::integer(self.arguments.get(self.name)?)?;
+        T::try_from(number).ok()
+    }
+
+    /// The policies' number; `None` if it is absent, no integer, or does not fit into `T`.
     fn policy<T: TryFrom<i128>>(self) -> Option<T> {
         let number = self.definition.get(policy_key(self.name))?.as_number()?;
         T::try_from(number.as_i128()?).ok()
@@ -524,11 +626,10 @@ impl<'a> Given<'a> {
         self.policy().or_else(|| self.argument())
     }
 
-    fn lower(self) -> Option<u64> {
-        self.argument::<u64>()
-            .into_iter()
-            .chain(self.policy::<u64>())
-            .min()
+    /// The lower of the argument's and the policies' number, or the only one that is given.
+    fn lower_number(self) -> Option<u64> {
+        let numbers: [Option<u64>; 2] = [self.argument(), self.policy()];
+        numbers.into_iter().flatten().min()
     }
 
     fn policy_text(self) -> Option<&'a str> {
@@ -537,9 +638,10 @@ impl<'a> Given<'a> {
 
     /// The argument's text, or else the policy's.
     fn text(self) -> Option<&'a str> {
-        super::text(self.arguments, self.name).or_else(|| self.policy_text())
+        values::text(self.arguments, self.name).or_else(|| self.policy_text())
     }
 
+    /// Whether the argument is the boolean `true`. Policies are not consulted.
     fn is_true(self) -> bool {
         matches!(self.arguments.get(self.name), Some(Value::Bool(true)))
     }
@@ -558,9 +660,11 @@ impl<'a> Given<'a> {
         }
     }
 
+    /// The queue's size limit: the lower of both values, but for a stream the policies' one if
+    /// there is one.
     fn bytes_max(self) -> Option<u64> {
         match self.kind {
-            Kind::Classic | Kind::Quorum => self.lower(),
+            Kind::Classic | Kind::Quorum => self.lower_number(),
             Kind::Stream => self.policy_or_argument(),
         }
     }
@@ -568,35 +672,38 @@ impl<'a> Given<'a> {
     /// The queue's overflow mode. The policy overrides the argument only in quorum queues. A mode
     /// that the queue type does not support gives the default.
     fn overflow(self) -> Overflow {
-        let overriding = self.policy_text().filter(|_| self.kind == Kind::Quorum);
-        match (overriding.or_else(|| self.text()), self.kind) {
+        let mode = match self.kind {
+            Kind::Quorum => self.policy_text().or_else(|| self.text()),
+            Kind::Classic | Kind::Stream => self.text(),
+        };
+        match (mode, self.kind) {
             (Some("reject-publish"), _) => Overflow::RejectPublish,
             (Some("reject-publish-dlx"), Kind::Classic) => Overflow::RejectPublishDlx,
             _ => Overflow::DropHead,
         }
     }
 
+    /// The stricter of both delivery limits, or the default if none is given. `None`: no limit.
     fn delivery_limit(self) -> Option<u32> {
-        let limits = self
-            .argument::<i64>()
-            .into_iter()
-            .chain(self.policy::<i64>());
-        match limits.reduce(stricter_limit) {
-            Some(limit) => (limit >= 0).then(|| u32::try_from(limit).unwrap_or(u32::MAX)),
+        let limits: [Option<i64>; 2] = [self.argument(), self.policy()];
+        match limits.into_iter().flatten().reduce(stricter_limit) {
             None => Some(DELIVERY_LIMIT_DEFAULT),
+            Some(limit) if limit < 0 => None,
+            Some(limit) => Some(u32::try_from(limit).unwrap_or(u32::MAX)),
         }
     }
 
     /// The delayed-retry settings; `None` unless both the type and the minimum delay are set. The
     /// maximum defaults to the minimum.
     fn delayed_retry(self) -> Option<DelayedRetry> {
-        let (failed, returned) = match self.text()? {
-            "all" => (true, true),
-            "failed" => (true, false),
-            "returned" => (false, true),
-            _ => return None,
-        };
-        let delay_ms = |name: &'static str| Self { name, ..self }.argument_or_policy();
+        let retry_type = self.text()?;
+        let failed = matches!(retry_type, "all" | "failed");
+        let returned = matches!(retry_type, "all" | "returned");
+        if !failed && !returned {
+            return None;
+        }
+
+        let delay_ms = |name: &'static str| self.for_key(name).argument_or_policy();
         let min_ms = delay_ms("x-delayed-retry-min").filter(|min_ms| *min_ms > 0)?;
         Some(DelayedRetry {
             failed,
@@ -606,34 +713,38 @@ impl<'a> Given<'a> {
         })
     }
 
+    /// The queue's cache for de-duplication keys; `None` unless its arguments give the keys a TTL.
     fn key_cache(self) -> Option<Box<KeyCache>> {
         let cache = KeyCache::read(self.arguments);
         cache.ttl_ms.is_some().then(|| Box::new(cache))
     }
 
-    /// An invalid argument, from the time when it meant nothing, does not hide the policy.
+    /// How the queue forms message groups; `None` if it does not. An invalid argument, which an
+    /// older release accepted and ignored, does not hide the policy's value.
     fn grouping(self) -> Option<Box<Grouping>> {
-        let by = [self.text(), self.policy_text()]
-            .into_iter()
-            .find_map(|text| text?.parse().ok())?;
-        let concurrency = Self {
-            name: GROUP_CONCURRENCY,
-            ..self
-        }
-        .argument_or_policy()
-        .unwrap_or(1);
+        let parse = |text: &str| text.parse().ok();
+        let by = self
+            .text()
+            .and_then(parse)
+            .or_else(|| self.policy_text().and_then(parse))?;
+        let concurrency = self
+            .for_key(GROUP_CONCURRENCY)
+            .argument_or_policy()
+            .unwrap_or(1);
         Some(Box::new(Grouping {
             by,
             concurrency: concurrency.try_into().unwrap_or(u32::MAX),
         }))
     }
 
+    /// A stream's maximum age, for which the policies override the argument.
     fn age_ms(self) -> Option<u64> {
         self.policy_text()
             .or_else(|| self.text())
-            .and_then(super::age_ms)
+            .and_then(values::age_ms)
     }
 
+    /// The leader locator. All names but `client-local` mean `balanced`.
     fn leader_locator(self) -> Option<LeaderLocator> {
         Some(match self.text()? {
             "client-local" => LeaderLocator::ClientLocal,
@@ -682,12 +793,8 @@ mod tests {
 
     #[test]
     fn every_key_that_is_read_is_shown() {
-        for known in KEYS.iter().filter(|known| known.read.is_some()) {
-            assert!(
-                known.show.is_some(),
-                "the row of {} needs `show`",
-                known.name
-            );
+        for row in KEYS.iter().filter(|row| row.read.is_some()) {
+            assert!(row.show.is_some(), "the row of {} needs `show`", row.name);
         }
     }
 

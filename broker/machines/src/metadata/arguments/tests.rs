@@ -276,7 +276,7 @@ fn check_again(kind: Kind, current: &[&str], received: &[&str], expected: &str) 
     let current = table(current.iter().copied());
     let received = table(received.iter().copied());
     let resource = || Resource::queue("/", "q");
-    let refused = check_queue_arguments((kind, version::LATEST), &current, &received, resource)
+    let refused = check_queue_arguments(kind, version::LATEST, &current, &received, resource)
         .err()
         .map(|refusal| refusal.to_string());
     let refused = refused.unwrap_or_default();
@@ -355,7 +355,8 @@ fn redeclaration_compares_numbers_by_value_not_by_width() {
         let table = |value| Table(vec![("x-message-ttl".into(), value)]);
         let resource = || Resource::queue("/", "q");
         let checked = check_queue_arguments(
-            (Kind::Classic, version::LATEST),
+            Kind::Classic,
+            version::LATEST,
             &table(one),
             &table(other),
             resource,

@@ -1,23 +1,63 @@
-//! Validation of policy definitions. `arguments/keys.rs` says which check applies to which key.
+//! Validation of policy definitions. `arguments/keys.rs` says which values each key may have.
 
 use serde_json::Value;
-use warren_model::message::group_key::GroupBy;
 use warren_model::pattern::Pattern;
-use warren_model::types::short_str::LEN_MAX;
 
-use super::Definition;
-use crate::metadata::arguments::age_ms;
-use crate::metadata::arguments::keys::{operator_merge, policy_rule};
+use crate::metadata::arguments::keys::{Definition, PolicyRule, operator_merge, policy_rule};
 
 const RETRY_TYPE: &str = "delayed-retry-type";
 const RETRY_MIN: &str = "delayed-retry-min";
 const RETRY_MAX: &str = "delayed-retry-max";
 const UPSTREAM_PATTERN: &str = "federation-upstream-pattern";
 
-/// Whether operators should be warned that the key has no effect here: mirroring and sharding.
+/// Why a policy's definition is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidDefinition {
+    /// The definition has no keys.
+    #[error("no policy provided")]
+    Empty,
+    /// Some keys are unknown, or not allowed in an operator policy. The text lists them with their
+    /// values, as Erlang terms.
+    #[error("[{0}] are not recognised policy settings")]
+    UnknownKeys(String),
+    /// A key has an invalid value.
+    #[error("{term:.300} is not a valid {noun}")]
+    InvalidValue {
+        /// The value, as an Erlang term.
+        term: String,
+        /// What the value should have been, such as "overflow value".
+        noun: &'static str,
+    },
+    /// Delayed retries of the named type are enabled without a minimum delay.
+    #[error("delayed-retry-min is required when delayed-retry-type is {0}")]
+    RetryWithoutMinimum(String),
+    /// The maximum delay of retries is below their minimum delay.
+    #[error("delayed-retry-max ({max_ms}) must not be smaller than delayed-retry-min ({min_ms})")]
+    RetryRange {
+        /// The minimum delay.
+        min_ms: u64,
+        /// The maximum delay.
+        max_ms: u64,
+    },
+    /// More than one key selects the federation upstreams.
+    #[error(
+        "cannot specify federation-upstream, federation-upstream-set or \
+         federation-upstream-pattern together"
+    )]
+    SeveralUpstreamKeys,
+    /// The pattern for federation upstreams does not compile. The text says why.
+    #[error("federation-upstream-pattern should be regular expression but is invalid: {0}")]
+    UpstreamPattern(String),
+}
+
+/// Whether a policy key is accepted but has no effect in this broker, so that operators should be
+/// warned. These are the keys for mirroring and sharding.
 pub fn is_without_effect(key: &str) -> bool {
-    let others = ["queue-master-locator", "routing-key", "shards-per-node"];
-    key.starts_with("ha-") || others.contains(&key)
+    key.starts_with("ha-")
+        || matches!(
+            key,
+            "queue-master-locator" | "routing-key" | "shards-per-node"
+        )
 }
 
 /// Whether the key is allowed in operator policies.
@@ -25,164 +65,110 @@ pub fn is_operator_key(key: &str) -> bool {
     operator_merge(key).is_some()
 }
 
-/// Validates a definition. The error names the offending key.
-pub fn check_definition(definition: &Definition, operator: bool) -> Result<(), String> {
+/// Validates the definition of a user policy, or of an operator policy if `is_operator` is true.
+///
+/// # Errors
+///
+/// Reports all unknown keys, or else the first invalid value or combination of keys.
+pub fn check_definition(
+    definition: &Definition,
+    is_operator: bool,
+) -> Result<(), InvalidDefinition> {
     if definition.is_empty() {
-        return Err("no policy provided".to_owned());
+        return Err(InvalidDefinition::Empty);
     }
-    let known = |key: &str| policy_rule(key).filter(|_| !operator || is_operator_key(key));
-    let mut unknown: Vec<String> = definition
-        .iter()
-        .filter(|(key, _)| known(key).is_none())
-        .map(|(key, value)| format!("{{{},{}}}", term(&Value::from(key.as_str())), term(value)))
-        .collect();
-    if !unknown.is_empty() {
-        unknown.sort_unstable();
-        let unknown = unknown.join(",");
-        return Err(format!("[{unknown}] are not recognised policy settings"));
-    }
-    for (key, value) in definition {
-        let Some(rule) = known(key) else {
-            continue;
-        };
-        if !(rule.check)(value) {
-            return Err(format!("{:.300} is not a valid {}", term(value), rule.noun));
-        }
-        if key == RETRY_TYPE && value != "disabled" && !definition.contains_key(RETRY_MIN) {
-            let kind = value.as_str().unwrap_or_default();
-            return Err(format!(
-                "{RETRY_MIN} is required when {RETRY_TYPE} is {kind}"
-            ));
-        }
-    }
-    if definition
-        .keys()
-        .filter(|key| key.starts_with("federation-upstream"))
-        .count()
-        > 1
-    {
-        return Err(format!(
-            "cannot specify federation-upstream, federation-upstream-set or {UPSTREAM_PATTERN} \
-             together"
-        ));
-    }
-    if let Some(Err(error)) = definition
-        .get(UPSTREAM_PATTERN)
-        .and_then(Value::as_str)
-        .map(Pattern::new)
-    {
-        return Err(format!(
-            "{UPSTREAM_PATTERN} should be regular expression but is invalid: {error}"
-        ));
-    }
+    check_keys(definition, is_operator)?;
+    check_values(definition)?;
+    check_upstreams(definition)?;
+
     let number = |key: &str| definition.get(key).and_then(Value::as_u64);
-    match (number(RETRY_MIN), number(RETRY_MAX)) {
-        (Some(min), Some(max)) if max < min => Err(format!(
-            "{RETRY_MAX} ({max}) must not be smaller than {RETRY_MIN} ({min})"
-        )),
-        _ => Ok(()),
+    if let Some(min_ms) = number(RETRY_MIN)
+        && let Some(max_ms) = number(RETRY_MAX)
+        && max_ms < min_ms
+    {
+        return Err(InvalidDefinition::RetryRange { min_ms, max_ms });
     }
+    Ok(())
 }
 
-/// A value as RabbitMQ prints it.
-fn term(value: &Value) -> String {
-    let all = |terms: Vec<String>| terms.join(",");
-    match value {
-        Value::String(text) if text.is_empty() => "<<>>".to_owned(),
-        Value::String(text) => {
-            let text = text.replace('\\', "\\\\").replace('"', "\\\"");
-            let suffix = if text.is_ascii() { "" } else { "/utf8" };
-            format!("<<\"{text}\"{suffix}>>")
+/// Checks that all keys are allowed in this kind of policy.
+fn check_keys(definition: &Definition, is_operator: bool) -> Result<(), InvalidDefinition> {
+    let mut unknown = Vec::new();
+    for (key, value) in definition {
+        let is_allowed = policy_rule(key).is_some() && (!is_operator || is_operator_key(key));
+        if !is_allowed {
+            unknown.push(format!("{{{},{}}}", erlang_binary(key), erlang_term(value)));
         }
-        Value::Array(values) => format!("[{}]", all(values.iter().map(term).collect())),
+    }
+    if unknown.is_empty() {
+        return Ok(());
+    }
+
+    unknown.sort_unstable();
+    Err(InvalidDefinition::UnknownKeys(unknown.join(",")))
+}
+
+/// Checks each value by the rule for its key.
+fn check_values(definition: &Definition) -> Result<(), InvalidDefinition> {
+    for (key, value) in definition {
+        if let Some(PolicyRule { is_valid, noun, .. }) = policy_rule(key)
+            && !is_valid(value)
+        {
+            let term = erlang_term(value);
+            return Err(InvalidDefinition::InvalidValue { term, noun });
+        }
+
+        let enables_retries = key == RETRY_TYPE && value != "disabled";
+        if enables_retries && !definition.contains_key(RETRY_MIN) {
+            let retry_type = value.as_str().unwrap_or_default().to_owned();
+            return Err(InvalidDefinition::RetryWithoutMinimum(retry_type));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that at most one key selects federation upstreams, and that a pattern for them compiles.
+fn check_upstreams(definition: &Definition) -> Result<(), InvalidDefinition> {
+    let upstream_keys = definition
+        .keys()
+        .filter(|key| key.starts_with("federation-upstream"));
+    if upstream_keys.count() > 1 {
+        return Err(InvalidDefinition::SeveralUpstreamKeys);
+    }
+
+    if let Some(pattern) = definition.get(UPSTREAM_PATTERN).and_then(Value::as_str)
+        && let Err(error) = Pattern::new(pattern)
+    {
+        return Err(InvalidDefinition::UpstreamPattern(error.to_string()));
+    }
+    Ok(())
+}
+
+/// A JSON value as RabbitMQ prints it in errors: as an Erlang term.
+fn erlang_term(value: &Value) -> String {
+    match value {
+        Value::String(text) => erlang_binary(text),
+        Value::Array(values) => {
+            let elements: Vec<String> = values.iter().map(erlang_term).collect();
+            format!("[{}]", elements.join(","))
+        }
         Value::Object(fields) => {
-            let field = |(key, value): (&String, &Value)| {
-                format!("{} => {}", term(&Value::from(key.as_str())), term(value))
-            };
-            format!("#{{{}}}", all(fields.iter().map(field).collect()))
+            let pairs: Vec<String> = fields
+                .iter()
+                .map(|(key, value)| format!("{} => {}", erlang_binary(key), erlang_term(value)))
+                .collect();
+            format!("#{{{}}}", pairs.join(","))
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => value.to_string(),
     }
 }
 
-pub(crate) fn anything(_: &Value) -> bool {
-    true
-}
-
-/// Whether the value is a string within the length limit for names and routing keys.
-pub(crate) fn text(value: &Value) -> bool {
-    value.as_str().is_some_and(|key| key.len() <= LEN_MAX)
-}
-
-pub(crate) fn integer(value: &Value) -> bool {
-    value.as_i64().is_some()
-}
-
-pub(crate) fn natural(value: &Value) -> bool {
-    value.as_u64().is_some()
-}
-
-pub(crate) fn positive(value: &Value) -> bool {
-    value.as_u64().is_some_and(|number| number > 0)
-}
-
-pub(crate) fn filter_size(value: &Value) -> bool {
-    value
-        .as_u64()
-        .is_some_and(|bytes| (16..=255).contains(&bytes))
-}
-
-pub(crate) fn segment_size(value: &Value) -> bool {
-    value.as_u64().is_some_and(|bytes| bytes <= 3_000_000_000)
-}
-
-fn one_of(value: &Value, known: &[&str]) -> bool {
-    value.as_str().is_some_and(|value| known.contains(&value))
-}
-
-pub(crate) fn strategy(value: &Value) -> bool {
-    one_of(value, &["at-most-once", "at-least-once"])
-}
-
-pub(crate) fn overflow(value: &Value) -> bool {
-    one_of(
-        value,
-        &["drop-head", "reject-publish", "reject-publish-dlx"],
-    )
-}
-
-pub(crate) fn mode(value: &Value) -> bool {
-    one_of(value, &["default", "lazy"])
-}
-
-pub(crate) fn locator(value: &Value) -> bool {
-    one_of(
-        value,
-        &[
-            "client-local",
-            "balanced",
-            "random",
-            "least-leaders",
-            "min-masters",
-        ],
-    )
-}
-
-pub(crate) fn group_by(value: &Value) -> bool {
-    value
-        .as_str()
-        .is_some_and(|text| text.parse::<GroupBy>().is_ok())
-}
-
-pub(crate) fn retry_type(value: &Value) -> bool {
-    one_of(value, &["all", "failed", "returned", "disabled"])
-}
-
-pub(crate) fn version(value: &Value) -> bool {
-    matches!(value.as_u64(), Some(1 | 2))
-}
-
-/// Whether the value is a valid stream retention age: digits and a unit, such as `7D`.
-pub(crate) fn max_age(value: &Value) -> bool {
-    text(value) && value.as_str().and_then(age_ms).is_some()
+/// A string as Erlang prints a binary, such as `<<"text">>`.
+fn erlang_binary(text: &str) -> String {
+    if text.is_empty() {
+        return "<<>>".to_owned();
+    }
+    let escaped = text.replace('\\', "\\\\").replace('"', "\\\"");
+    let suffix = if text.is_ascii() { "" } else { "/utf8" };
+    format!("<<\"{escaped}\"{suffix}>>")
 }

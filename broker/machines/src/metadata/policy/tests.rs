@@ -371,7 +371,7 @@ fn bad_definitions_name_the_key() {
         ),
     ] {
         assert_eq!(
-            check_definition(&definition(value), operator),
+            check_definition(&definition(value), operator).map_err(|error| error.to_string()),
             Err(expected.to_owned())
         );
     }

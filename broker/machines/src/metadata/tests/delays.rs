@@ -25,9 +25,12 @@ fn routed_with_delay(node: &Node, exchange: &str, delay: Option<Value>) -> Vec<S
         .catalog()
         .route("/", exchange, &arrival)
         .expect("an exchange");
-    let shown = queues.iter().map(|queue| match queue.is_delay() {
-        true => format!("({})", queue.name),
-        false => queue.name.to_string(),
+    let shown = queues.iter().map(|queue| {
+        if queue.is_delay() {
+            format!("({})", queue.name)
+        } else {
+            queue.name.to_string()
+        }
     });
     shown.collect()
 }
@@ -121,7 +124,9 @@ fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
         (placed.wanted(), placed.replicas()),
         (&[2, 3][..], &[1, 2, 3][..])
     );
-    let placement_epoch = placed.moves().expect("a move that is to be carried out");
+    let placement_epoch = placed
+        .move_epoch()
+        .expect("a move that is to be carried out");
     node.apply(&Change::QueueMoved {
         group,
         placement_epoch,

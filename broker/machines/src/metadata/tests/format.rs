@@ -37,7 +37,9 @@ fn stored_changes_keep_their_meaning() {
     const REQUEST: &str = r#"{"node":1,"incarnation":2,"id":3} "#;
     for stored in CHANGES.lines() {
         let entry = format!("{REQUEST}{stored}\n");
-        let (request, change) = codec::commands(entry.as_bytes()).next().expect("a command");
+        let (request, change) = change::decode_commands(entry.as_bytes())
+            .next()
+            .expect("a command");
         let written = change.expect(stored).encode(request);
         let written = std::str::from_utf8(&written).expect("text");
         check(

@@ -13,9 +13,12 @@ fn routed(catalog: &Catalog, exchange: &str, node: u64, draw: u64, headers: &Tab
         ..RoutingInput::by_key(&["k"])
     };
     let queues = catalog.route("/", exchange, &arrival).expect("an exchange");
-    let shown = queues.iter().map(|queue| match queue.is_history() {
-        true => format!("({})", queue.name),
-        false => queue.name.to_string(),
+    let shown = queues.iter().map(|queue| {
+        if queue.is_history() {
+            format!("({})", queue.name)
+        } else {
+            queue.name.to_string()
+        }
     });
     shown.collect()
 }

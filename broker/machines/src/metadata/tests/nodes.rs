@@ -321,7 +321,7 @@ fn forced_recovery_keeps_the_queues_that_have_a_surviving_replica() {
     // This queue still has its quorum, so an ordinary move removes the lost replica.
     let moves = queue("145");
     assert_eq!((moves.wanted(), moves.recovery_epoch()), (&[4, 5][..], 0));
-    assert!(moves.moves().is_some());
+    assert!(moves.move_epoch().is_some());
     // This queue is recovered from one of its three replicas.
     let left = queue("234");
     assert_eq!(
@@ -331,7 +331,7 @@ fn forced_recovery_keeps_the_queues_that_have_a_surviving_replica() {
     assert!(left.recovery_epoch() > 0 && left.recovery_epoch() == left.placement_epoch());
     for lost in ["123", "1"] {
         assert!(
-            queue(lost).is_lost() && queue(lost).moves().is_none(),
+            queue(lost).is_lost() && queue(lost).move_epoch().is_none(),
             "{lost}"
         );
         assert!(
@@ -343,7 +343,10 @@ fn forced_recovery_keeps_the_queues_that_have_a_surviving_replica() {
     }
     for untouched in ["4", "45"] {
         assert_eq!(
-            (queue(untouched).recovery_epoch(), queue(untouched).moves()),
+            (
+                queue(untouched).recovery_epoch(),
+                queue(untouched).move_epoch()
+            ),
             (0, None),
             "{untouched}"
         );
@@ -423,5 +426,5 @@ fn a_grown_queue_is_recovered_though_most_of_its_replicas_survive() {
         (queue.replicas(), queue.founders()),
         (&[2, 3][..], &[2, 3][..])
     );
-    assert!(queue.recovery_epoch() > 0 && queue.moves().is_none());
+    assert!(queue.recovery_epoch() > 0 && queue.move_epoch().is_none());
 }

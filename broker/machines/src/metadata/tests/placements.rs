@@ -68,17 +68,17 @@ fn a_moved_queue_keeps_its_identity() {
         (moving.founders(), moving.preferred_leader()),
         (&[1, 2, 3][..], 4)
     );
-    let first = moving.moves().expect("it moves");
+    let first = moving.move_epoch().expect("it moves");
 
     // Changing the leader does not start a new move. Changing the replicas does.
     node.apply(&place(&[5, 4, 3], 5));
     assert_eq!(
-        check(&node, &[1, 2, 3, 4, 5], &[5, 4, 3]).moves(),
+        check(&node, &[1, 2, 3, 4, 5], &[5, 4, 3]).move_epoch(),
         Some(first)
     );
     node.apply(&place(&[1, 4], 0));
     let second = check(&node, &[1, 2, 3, 4, 5], &[1, 4])
-        .moves()
+        .move_epoch()
         .expect("it moves");
     assert_ne!(first, second);
     assert!(
@@ -95,12 +95,12 @@ fn a_moved_queue_keeps_its_identity() {
         group,
         placement_epoch: second,
     });
-    assert_eq!(check(&node, &[1, 4], &[1, 4]).moves(), None);
+    assert_eq!(check(&node, &[1, 4], &[1, 4]).move_epoch(), None);
     // A placement that only adds replicas is a move too: they have to catch up.
     node.apply(&place(&[1, 2, 4], 1));
     let grown = check(&node, &[1, 4, 2], &[1, 2, 4]);
     assert_eq!(
-        (grown.moves().is_some(), grown.founders()),
+        (grown.move_epoch().is_some(), grown.founders()),
         (true, &[1, 2, 3][..])
     );
     for replicas in [&[][..], &[1, 1], &[0]] {

@@ -2,6 +2,8 @@
 
 use proptest::prelude::*;
 
+use warren_model::name::VhostName;
+
 use super::*;
 
 const QUEUES: &[&str] = &["q1", "q2", "q3"];
@@ -259,7 +261,7 @@ fn resolve(change: &Change, catalog: &Catalog) -> Change {
             let group = pick(group);
             let placement_epoch = catalog
                 .queue_by_group(group)
-                .and_then(|queue| queue.moves());
+                .and_then(|queue| queue.move_epoch());
             Change::QueueMoved {
                 group,
                 placement_epoch: placement_epoch.unwrap_or_default(),
@@ -311,7 +313,7 @@ fn check_invariants(node: &Node) {
                     .all(|node| queue.replicas().contains(node))
             );
             assert_eq!(
-                queue.moves().is_some(),
+                queue.move_epoch().is_some(),
                 queue.wanted().len() < queue.replicas().len()
             );
             if let Some(home) = queue.home() {
@@ -330,7 +332,7 @@ fn check_invariants(node: &Node) {
             );
         }
         for (key, binding) in &space.bindings {
-            assert_eq!(key, &view::BindingKey::of(binding));
+            assert_eq!(key, &catalog::BindingKey::of(binding));
             assert!(
                 space
                     .incoming
@@ -388,10 +390,9 @@ fn check_invariants(node: &Node) {
     let mut load = BTreeMap::<u64, Load>::new();
     for queue in catalog.all_queues() {
         if let Some(layout) = layouts::Layout::of(queue) {
-            queue
-                .wanted()
-                .iter()
-                .for_each(|node| load.entry(*node).or_default().replicas += 1);
+            for node in queue.wanted() {
+                load.entry(*node).or_default().replicas += 1;
+            }
             load.entry(queue.preferred_leader()).or_default().leaders += 1;
             assert!(catalog.layouts[&layout].contains(&queue.group));
         }
@@ -476,7 +477,7 @@ fn check_policies(catalog: &Catalog, queue: &Queue) {
 }
 
 /// The incrementally updated routes equal those built from the current bindings.
-fn check_routes(catalog: &Catalog, space: &view::VhostContents, exchange: &Exchange) {
+fn check_routes(catalog: &Catalog, space: &catalog::VhostContents, exchange: &Exchange) {
     let mut matcher = Matcher::new(exchange.kind, &exchange.arguments.unpack());
     for binding in space.outgoing(&exchange.name) {
         matcher.bind(
@@ -569,7 +570,7 @@ proptest! {
     fn changes_survive_the_log(change in any_change()) {
         let request = Request { node: 1, incarnation: 2, id: 3 };
         let bytes = change.encode(request);
-        let decoded: Vec<_> = codec::commands(&bytes).collect();
+        let decoded: Vec<_> = change::decode_commands(&bytes).collect();
         prop_assert_eq!(decoded, vec![(request, Ok(change))]);
     }
 

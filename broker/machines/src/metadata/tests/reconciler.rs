@@ -30,9 +30,9 @@ impl Cluster {
             now_ms: 0,
             full_disks: Vec::new(),
         };
-        (1..)
-            .zip(zones.chars())
-            .for_each(|(id, zone)| cluster.start(id, zone));
+        for (id, zone) in (1..).zip(zones.chars()) {
+            cluster.start(id, zone);
+        }
         cluster
     }
 
@@ -114,10 +114,10 @@ impl Cluster {
     /// What the reconciler wants after `ms` more milliseconds.
     fn plan_after(&mut self, ms: u64) -> Vec<(Change, Option<Reason>)> {
         let has_disk_alarm = |node| self.full_disks.contains(&node);
-        let facts = |now_ms, leads| Facts {
+        let facts = |now_ms, leads_metadata| Facts {
             now_ms,
-            leads,
-            hears: &|_| true,
+            leads_metadata,
+            is_reachable: &|_| true,
             has_disk_alarm: &has_disk_alarm,
         };
         assert!(
@@ -133,9 +133,9 @@ impl Cluster {
     /// Applies what the reconciler wants after `ms`. Returns the reasons of the moves.
     fn act_after(&mut self, ms: u64) -> Vec<Reason> {
         let planned = self.plan_after(ms);
-        planned
-            .iter()
-            .for_each(|(change, _)| drop(self.node.apply(change)));
+        for (change, _) in &planned {
+            self.node.apply(change);
+        }
         planned
             .into_iter()
             .filter_map(|(_, reason)| reason)
@@ -148,7 +148,7 @@ impl Cluster {
                 .node
                 .catalog()
                 .layouts()
-                .find_map(|(queue, _)| Some((queue.group, queue.moves()?)));
+                .find_map(|(queue, _)| Some((queue.group, queue.move_epoch()?)));
             let Some((group, placement_epoch)) = moving else {
                 return;
             };
@@ -176,7 +176,8 @@ impl Cluster {
 
     fn wanted(&self, name: &str) -> Vec<u64> {
         let queue = self.node.catalog().queue("/", name).expect("declared");
-        Vec::from_iter(BTreeSet::from_iter(queue.wanted().iter().copied()))
+        let sorted: BTreeSet<u64> = queue.wanted().iter().copied().collect();
+        sorted.into_iter().collect()
     }
 
     fn loads(&self) -> Vec<Load> {
@@ -386,9 +387,9 @@ fn a_node_that_returns_while_its_replicas_are_being_replaced_gets_its_share_back
     cluster.kill(3);
     let planned = cluster.plan_after(RULES.replace_after_ms);
     cluster.start(3, '.');
-    planned
-        .iter()
-        .for_each(|(change, _)| drop(cluster.node.apply(change)));
+    for (change, _) in &planned {
+        cluster.node.apply(change);
+    }
     cluster.finish_moves();
     assert_eq!(cluster.loads()[2].replicas, 0);
     cluster.settle();
@@ -522,11 +523,10 @@ fn new_nodes_get_their_share_of_many_queues_with_few_moves() {
     assert_eq!(cluster.settle(), 0);
     let restored = cluster.node.restored();
     let count = |node: &Node| {
-        Vec::from_iter(
-            node.catalog()
-                .layouts()
-                .map(|(queue, count)| (queue.group, count)),
-        )
+        node.catalog()
+            .layouts()
+            .map(|(queue, count)| (queue.group, count))
+            .collect::<Vec<_>>()
     };
     assert_eq!(count(&restored), count(&cluster.node));
 }

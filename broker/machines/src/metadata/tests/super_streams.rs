@@ -1,5 +1,12 @@
 use super::*;
 
+const PLACING: PartitionPlacing<'_> = PartitionPlacing {
+    local: 1,
+    members: &[1],
+    lagging: &[],
+    group_size: 1,
+};
+
 #[test]
 fn a_super_stream_is_made_and_deleted_as_a_whole_or_not_at_all() {
     let mut node = Node::bootstrapped();
@@ -14,7 +21,7 @@ fn a_super_stream_is_made_and_deleted_as_a_whole_or_not_at_all() {
             partitions,
             arguments: table(["x-queue-type=stream"]),
         };
-        new.declaration(node.catalog(), &vhost, (1, &[1], 1), &[], 0)
+        new.declaration(node.catalog(), &vhost, PLACING, 0)
             .expect("the names are free")
     };
     let (orders, Change::All(mut late)) = (
@@ -29,7 +36,10 @@ fn a_super_stream_is_made_and_deleted_as_a_whole_or_not_at_all() {
         .partitions(&vhost, "orders")
         .expect("it exists");
     assert_eq!(
-        Vec::from_iter(partitions.iter().map(|(queue, _)| queue.name.as_str())),
+        partitions
+            .iter()
+            .map(|(queue, _)| queue.name.as_str())
+            .collect::<Vec<_>>(),
         ["b", "a"]
     );
 

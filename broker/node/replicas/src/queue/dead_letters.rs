@@ -30,7 +30,7 @@ use warren_directory::mailbox::{Mailbox, MailboxRef, Refused};
 use warren_machines::base::{LogRef, MessageMachine};
 use warren_machines::client::{ChannelId, NackCause, QueueNotice};
 use warren_machines::metadata::arguments::DeadLetterStrategy;
-use warren_machines::metadata::{Catalog, Lease, Purpose, Queue, View};
+use warren_machines::metadata::{Catalog, Purpose, Queue, ReadLease, View};
 use warren_model::exchange::TURN_STEPS_MAX;
 use warren_proto::record::{BatchWriter, Command, Exit, NumberRange, Origin, SessionId};
 use warren_session::session::{CrashImpact, Leaders, OutputBacklog, Queues};
@@ -243,7 +243,7 @@ impl DeadLetterPublisher {
         // Outdated bindings are better than none for dead letters that would end with their node.
         let is_last_chance = self.queue.is_transient()
             && self.directory.is_stopping()
-            && self.view.lease().lost_for_ms() >= Lease::LENGTH_MS_MAX;
+            && self.view.lease().lost_for_ms() >= ReadLease::LENGTH_MS_MAX;
         let queue = &*self.queue;
         let catalog = self.view.catalog();
         let warnings = &mut self.warnings;

@@ -290,7 +290,7 @@ impl Dormant {
         // An empty queue gets its new settings with its next command.
         let has_new_settings = queue.configured > self.config_version;
         let has_deadline = self.deadline_ms < u64::MAX;
-        let is_moving = queue.moves().is_some() || !is_same_set(members, queue.wanted());
+        let is_moving = queue.move_epoch().is_some() || !is_same_set(members, queue.wanted());
         let can_move = queue
             .wanted()
             .iter()

@@ -320,8 +320,8 @@ impl Handle {
             } => return Found::Unopened,
             State::Unopened { has_messages, .. } => {
                 // The leader wakes a replica that it is to add.
-                let is_added =
-                    queue.moves().is_some() && !queue.founders().contains(&environment.io.node);
+                let is_added = queue.move_epoch().is_some()
+                    && !queue.founders().contains(&environment.io.node);
                 let is_awaited = is_added
                     && environment
                         .io

@@ -2,7 +2,7 @@
 
 use warren_machines::auth::Question;
 use warren_machines::client::ChannelId;
-use warren_machines::metadata::{Access, Change, SuperStream};
+use warren_machines::metadata::{Access, Change, PartitionPlacing, SuperStream};
 
 use super::undecided::{Retry, must_wait};
 use super::{Operation, Reason, Refusal, Session, Step};
@@ -20,14 +20,14 @@ impl Session {
 
         let catalog = self.catalog();
         let limits = &self.limits;
-        let nodes = (self.id.node, &limits.members[..], limits.group_size);
-        let change = new.declaration(
-            &catalog,
-            &self.vhost,
-            nodes,
-            &self.view.lagging_peers(),
-            limits.queues_max,
-        )?;
+        let lagging = self.view.lagging_peers();
+        let placing = PartitionPlacing {
+            local: self.id.node,
+            members: &limits.members,
+            lagging: &lagging,
+            group_size: limits.group_size,
+        };
+        let change = new.declaration(&catalog, &self.vhost, placing, limits.queues_max)?;
         if let Change::All(changes) = &change
             && let Some(Change::DeclareExchange(exchange)) = changes.first()
         {

@@ -430,7 +430,7 @@ impl Session {
     ) -> Step {
         let catalog = self.catalog();
         if let Err(error) = self.limits.queue_rules.check_new(&declare) {
-            return precondition(error);
+            return precondition(error.to_string());
         }
         catalog.check_queues_max(&declare, self.limits.queues_max)?;
         let settings = check_new_queue(&declare)?;

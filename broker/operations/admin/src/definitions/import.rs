@@ -126,7 +126,7 @@ pub(super) fn plan(catalog: &Catalog, document: &Value, target: &Target<'_>) -> 
             .flatten()
             .map(|planned| &planned.change),
     );
-    let begun = begun.map_err(|refused| refused.1.to_string())?;
+    let begun = begun.map_err(|refused| refused.refusal.to_string())?;
     let mut importer = Importer {
         catalog: &begun,
         target,

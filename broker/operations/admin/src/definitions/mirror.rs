@@ -79,7 +79,7 @@ impl Admin {
             .chain(deletions.iter().map(|planned| planned.change.clone()));
         let catalog = latest
             .dry_run(before.collect::<Vec<_>>().iter())
-            .map_err(|refusal| refused(refusal.1.to_string()))?;
+            .map_err(|error| refused(error.refusal.to_string()))?;
         let mut plan = self
             .plan_import(
                 catalog,
@@ -138,7 +138,7 @@ impl Admin {
             .map(|queue| Change::DeleteQueue { group: queue.group });
         let exchanges = catalog
             .exchanges(vhost)
-            .filter(|exchange| exchange.own_group().is_some())
+            .filter(|exchange| exchange.hidden_queue_group().is_some())
             .map(|exchange| {
                 Change::DeleteExchange(DeleteExchange {
                     vhost: vhost.clone(),

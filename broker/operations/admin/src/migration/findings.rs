@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 use warren_bridge::definition::{SHOVEL, UPSTREAM};
-use warren_machines::metadata::migration::{Source, Switch, Way};
+use warren_machines::metadata::migration::{Source, Switch, TransferMode};
 
 use super::source::{items, text};
 use super::survey::{
@@ -80,7 +80,7 @@ pub(super) fn of(
             .as_ref()
             .ok()
             .and_then(|switch| switch.queues.get(text(queue, "name")))
-            .map_or(Way::Copied, |account| account.way)
+            .map_or(TransferMode::Copied, |account| account.way)
     };
     let mut find =
         |objects: &[Value], field: &str, applies: &dyn Fn(&Value) -> bool, finding: &str| {

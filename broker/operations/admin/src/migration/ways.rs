@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use warren_bridge::definition::SHOVEL;
-use warren_machines::metadata::migration::{Account, Migration, Switch, Way};
+use warren_machines::metadata::migration::{Migration, QueueTransfer, Switch, TransferMode};
 
 use super::findings::messages;
 use super::source::{items, text};
@@ -120,15 +120,15 @@ pub(super) fn of(
     }
     let account = |name: &&str| {
         let way = match (follow.contains(name), fed.contains(name)) {
-            (true, true) => Way::FollowedAndCollected,
-            (true, false) => Way::Followed,
-            (false, _) => Way::Collected,
+            (true, true) => TransferMode::FollowedAndCollected,
+            (true, false) => TransferMode::Followed,
+            (false, _) => TransferMode::Collected,
         };
         (
             (*name).to_owned(),
-            Account {
+            QueueTransfer {
                 way,
-                ..Account::default()
+                ..QueueTransfer::default()
             },
         )
     };
@@ -258,7 +258,7 @@ mod tests {
         follow: &[&str],
         delayed: u64,
         record: &Migration,
-    ) -> Result<Vec<(String, Way)>, String> {
+    ) -> Result<Vec<(String, TransferMode)>, String> {
         let queue = |name, arguments| json!({"name": name, "arguments": arguments, "auto_delete": name == "private", "ready": 1});
         let bind = |(source, key, queue)| json!({"source": source, "routing_key": key, "destination": queue, "destination_type": "queue"});
         let listing = Listing {
@@ -295,9 +295,9 @@ mod tests {
     #[test]
     fn whatever_a_shovelled_queue_can_feed_is_collected() {
         let expected = [
-            ("parked", Way::Collected),
-            ("retry", Way::Followed),
-            ("work", Way::Collected),
+            ("parked", TransferMode::Collected),
+            ("retry", TransferMode::Followed),
+            ("work", TransferMode::Collected),
         ];
         assert_eq!(
             ways(&["retry"], 0, &Migration::default()),

@@ -131,7 +131,8 @@ impl Connection {
         let identity = match Identity::from_sasl(mechanism, &Bytes::copy_from_slice(response)) {
             Ok(identity) => identity,
             // This tells nothing of a secret, so it need not wait.
-            Err(reason) => {
+            Err(error) => {
+                let reason = error.to_string();
                 tracing::warn!(peer = %self.session.endpoints().peer, ?reason, "a handshake was refused");
                 self.respond_with(asked, Code::SaslError);
                 return self.session.end(End::Refuse);

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use warren_machines::metadata::SetPermissions;
-use warren_machines::metadata::migration::{Account, Copied, Migration, Stage, Way};
+use warren_machines::metadata::migration::{Copied, Migration, QueueTransfer, Stage, TransferMode};
 
 use super::frames::CLOSE_STEP_MS;
 
@@ -139,7 +139,7 @@ pub struct Driver {
     /// Since when nothing has kept the stage from ending.
     quiet_ms: Option<u64>,
     /// The record's accounts, with the metrics of the latest survey.
-    pub accounts: BTreeMap<String, Account>,
+    pub accounts: BTreeMap<String, QueueTransfer>,
     /// What keeps the stage from ending, in words.
     pub obstacles: Vec<String>,
     /// Why the latest survey or step has failed; empty if it has not.
@@ -147,7 +147,7 @@ pub struct Driver {
 }
 
 /// Whether a shovel has to move messages of this queue after the switch.
-pub fn needs_shovel(account: &Account) -> bool {
+pub fn needs_shovel(account: &QueueTransfer) -> bool {
     account.way.is_collected() || account.left > 0
 }
 
@@ -323,7 +323,7 @@ impl Driver {
             let way = self
                 .accounts
                 .get(name)
-                .map_or(Way::Copied, |account| account.way);
+                .map_or(TransferMode::Copied, |account| account.way);
             // A client whose connection was closed may not have given its messages back yet.
             let own = copying.map_or(0, |[_, after]| after.consumers);
             let is_contested =
@@ -540,12 +540,12 @@ impl Driver {
                 // Nobody can tell when such messages become ready.
                 account.way = match (has_hidden(queue), account.way.is_followed()) {
                     (false, _) => account.way,
-                    (true, false) => Way::Collected,
-                    (true, true) => Way::FollowedAndCollected,
+                    (true, false) => TransferMode::Collected,
+                    (true, true) => TransferMode::FollowedAndCollected,
                 };
                 next.switch
                     .queues
-                    .extend((account != Account::default()).then(|| (name.clone(), account)));
+                    .extend((account != QueueTransfer::default()).then(|| (name.clone(), account)));
             }
             steps.push(Step::Follow(next.into()));
         }

@@ -353,7 +353,7 @@ impl QueueReplica {
         !(self.needs_ticks() || self.driver.awaits_turn())
             && core.leader().is_some()
             && (self.role == Role::Follower || leads_idly())
-            && !(is_of_protocol(queue) || queue.is_ended() || queue.moves().is_some())
+            && !(is_of_protocol(queue) || queue.is_ended() || queue.move_epoch().is_some())
             && dormant::is_same_set(core.members(), queue.wanted())
             && dormant::is_at_rest(core.machine())
             && self.questions.is_empty()

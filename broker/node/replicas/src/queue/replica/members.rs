@@ -34,7 +34,7 @@ impl QueueReplica {
         let is_placed = queue.wish().is_pinned
             || queue.settings.leader_locator == Some(LeaderLocator::Balanced);
         let may_move = !is_placed
-            && queue.moves().is_none()
+            && queue.move_epoch().is_none()
             && !self.metadata.view().catalog().is_reconciliation_paused();
         let may_lead = queue.replicas().contains(&node) && !self.drains(node);
         if may_move && may_lead && node != self.io.node && node != queue.preferred_leader() {
@@ -115,7 +115,7 @@ impl QueueReplica {
         if course == Reconfiguration::InProgress {
             return;
         }
-        if let Some(placement_epoch) = self.queue.moves() {
+        if let Some(placement_epoch) = self.queue.move_epoch() {
             if !self.shell.core_mut().is_reconfiguration_durable() {
                 return;
             }

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tokio::sync::oneshot;
 use warren_cluster::NodeId;
-use warren_machines::metadata::{Lease, Outcome};
+use warren_machines::metadata::{Outcome, ReadLease};
 use warren_proto::node::{Barrier, BarrierPassed, Detour, OpenGrant, node_message::Kind};
 
 use super::{Answers, MetadataReplica, REPEAT_TICKS, WAIT_TICKS};
@@ -53,7 +53,7 @@ pub(super) struct Barriers {
 /// A barrier of this node.
 struct Waiting {
     barrier: Barrier,
-    /// The routing version that is [in force](Lease::is_in_force) once it has ended.
+    /// The routing version that is [in force](ReadLease::is_in_force) once it has ended.
     routing_version: u64,
     /// The nodes that have passed it, this one included.
     passed: BTreeSet<NodeId>,
@@ -188,7 +188,7 @@ impl MetadataReplica {
         {
             for grant in grants {
                 let until_ms = waiting.grants.entry(grant.node).or_default();
-                *until_ms = (now_ms + grant.left_ms.min(Lease::LENGTH_MS_MAX)).max(*until_ms);
+                *until_ms = (now_ms + grant.left_ms.min(ReadLease::LENGTH_MS_MAX)).max(*until_ms);
             }
             self.check_barrier(request);
         }

@@ -10,7 +10,7 @@
 
 use warren_cluster::NodeId;
 use warren_cluster::transport::PeerState;
-use warren_machines::metadata::Lease;
+use warren_machines::metadata::ReadLease;
 
 use super::suspects::INBOX_TICKS;
 use super::{MetadataReplica, TICK_MS};
@@ -82,12 +82,12 @@ impl MetadataReplica {
             u64::from(self.setup.down_after_ticks.saturating_sub(HEAD_START_TICKS)) * TICK_MS;
         let is_late = view.lease().lost_for_ms()
             > down_after_ms
-                .saturating_sub(Lease::LENGTH_MS_MAX)
+                .saturating_sub(ReadLease::LENGTH_MS_MAX)
                 .max(down_after_ms / 2);
         let before = self.isolation.cut_off;
         let is_sick = self.shell.core().is_sick(own);
-        let is_too_slow =
-            before == Some(CutOff::SickDisk) || view.lease().lost_for_ms() > Lease::LENGTH_MS_MAX;
+        let is_too_slow = before == Some(CutOff::SickDisk)
+            || view.lease().lost_for_ms() > ReadLease::LENGTH_MS_MAX;
         let cut_off = if is_sick && is_too_slow {
             Some(CutOff::SickDisk)
         } else if is_refused || is_late {

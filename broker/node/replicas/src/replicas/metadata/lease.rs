@@ -1,5 +1,5 @@
-//! Renews this node's [read lease](warren_machines::metadata::Lease) on the metadata, and grants
-//! those of other nodes.
+//! Renews this node's [read lease](warren_machines::metadata::ReadLease) on the metadata, and
+//! grants those of other nodes.
 //!
 //! A node holds its lease while a majority of the voters has granted it. A barrier that leaves a
 //! node out is passed by a majority too. So one voter is in both: the barrier waits until that
@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use warren_cluster::NodeId;
-use warren_machines::metadata::Lease;
+use warren_machines::metadata::ReadLease;
 use warren_proto::node::{LeaseGrant, LeaseRequest, OpenGrant, node_message::Kind};
 
 use super::MetadataReplica;
@@ -44,7 +44,7 @@ impl Leases {
             held,
             pending,
             given,
-            inherited_ms: now_ms + Lease::LENGTH_MS_MAX,
+            inherited_ms: now_ms + ReadLease::LENGTH_MS_MAX,
         }
     }
 
@@ -79,7 +79,7 @@ impl MetadataReplica {
             until_ms,
         }: LeaseRequest,
     ) {
-        if self.joined && self.is_live(node) && length_ms <= Lease::LENGTH_MS_MAX {
+        if self.joined && self.is_live(node) && length_ms <= ReadLease::LENGTH_MS_MAX {
             let end_ms = self.lease_clock_ms() + length_ms;
             let given = self.leases.given.entry(node).or_default();
             *given = end_ms.max(*given);
@@ -92,7 +92,7 @@ impl MetadataReplica {
 
     pub(super) fn lease_granted(&mut self, node: NodeId, grant: LeaseGrant) {
         // A later end was asked for by an earlier incarnation, whose clock was ahead.
-        if grant.until_ms <= self.lease_clock_ms() + Lease::LENGTH_MS_MAX {
+        if grant.until_ms <= self.lease_clock_ms() + ReadLease::LENGTH_MS_MAX {
             self.leases.pending.push((node, grant));
             self.update_lease();
         }
@@ -111,7 +111,7 @@ impl MetadataReplica {
         } else {
             length_ms - length_ms / DECAY
         };
-        self.leases.length_ms = next_ms.clamp(LENGTH_MS_MIN, Lease::LENGTH_MS_MAX);
+        self.leases.length_ms = next_ms.clamp(LENGTH_MS_MIN, ReadLease::LENGTH_MS_MAX);
         if left_ms <= length_ms - length_ms / 4 {
             let request = LeaseRequest {
                 length_ms: self.leases.length_ms,

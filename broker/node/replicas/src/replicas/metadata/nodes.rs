@@ -139,8 +139,10 @@ impl MetadataReplica {
         };
         let facts = Facts {
             now_ms: self.ticks * TICK_MS,
-            leads: self.role == Role::Leader && self.joined,
-            hears: &|node| node == own || peers.get(&node).is_some_and(|state| state.is_up()),
+            leads_metadata: self.role == Role::Leader && self.joined,
+            is_reachable: &|node| {
+                node == own || peers.get(&node).is_some_and(|state| state.is_up())
+            },
             // A new replica would not catch up on a sick disk either.
             has_disk_alarm: &|node| is_short_of_disk(node) || self.setup.directory.is_sick(node),
         };

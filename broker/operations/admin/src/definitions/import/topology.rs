@@ -160,7 +160,7 @@ impl Importer<'_> {
             Err(refusal) => return entry.fault(refusal),
         }
         if let Err(reason) = self.target.rules.queues.check_new(&declare) {
-            return self.leave_out(resource, reason);
+            return self.leave_out(resource, reason.to_string());
         }
         if !declare.is_transient() {
             let Target {

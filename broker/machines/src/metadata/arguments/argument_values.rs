@@ -1,0 +1,317 @@
+//! Reads and validates the values of queue arguments. `keys.rs` says which check applies to which
+//! argument.
+//!
+//! Every check gets the argument's value and the whole table of arguments, because some arguments
+//! are only valid together with others.
+
+use std::ops::RangeInclusive;
+
+use warren_model::message::deduplication::{self, KeyCache};
+use warren_model::message::group_key::{GroupBy, UnknownGroupBy};
+use warren_model::types::short_str::LEN_MAX;
+use warren_model::types::{Table, Value};
+
+use crate::queue_settings::Kind;
+
+pub(super) const GROUP_BY: &str = "x-message-group-by";
+
+/// The largest size of a stream's segment.
+pub(super) const SEGMENT_BYTES_MAX: i128 = 3_000_000_000;
+/// The valid sizes of RabbitMQ's Bloom filter for a chunk. The size has no effect here, where
+/// filtering is exact.
+pub(super) const FILTER_BYTES: RangeInclusive<i128> = 16..=255;
+/// The maximum TTL or expiry: ten years in milliseconds.
+const EXPIRY_MS_MAX: i128 = 315_360_000_000;
+/// The highest priority that a queue can have.
+const PRIORITY_MAX: i128 = 255;
+
+pub(super) const DEAD_LETTER_STRATEGIES: &[&str] = &["at-most-once", "at-least-once"];
+pub(super) const OVERFLOW_MODES: &[&str] = &["drop-head", "reject-publish", "reject-publish-dlx"];
+pub(super) const LEADER_LOCATORS: &[&str] = &[
+    "client-local",
+    "balanced",
+    "random",
+    "least-leaders",
+    "min-masters",
+];
+
+/// What is wrong with an argument's value. Where RabbitMQ has the same check, the text is the
+/// Erlang term that it prints.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidValue {
+    #[error("\"expected integer, got {type_name}\"")]
+    NotInteger { type_name: &'static str },
+    #[error("{{unacceptable_type,{type_name}}}")]
+    WrongType { type_name: &'static str },
+    #[error("{{value_negative,{0}}}")]
+    Negative(i128),
+    #[error("{{value_zero,0}}")]
+    Zero,
+    #[error("{{value_too_large,{0}}}")]
+    ExpiryTooLong(i128),
+    #[error("{{max_value_exceeded,{0}}}")]
+    PriorityTooHigh(i128),
+    #[error("invalid_max_age")]
+    MaxAge,
+    #[error("\"unsupported queue version '{0}'\"")]
+    QueueVersion(i128),
+    #[error("\"unsupported queue type '{0}'\"")]
+    QueueType(String),
+    #[error("\"expected at most {} bytes, got {len}\"", LEN_MAX)]
+    RoutingKeyTooLong { len: usize },
+    #[error("routing_key_but_no_dlx_defined")]
+    RoutingKeyWithoutExchange,
+    #[error("invalid_dlx_strategy")]
+    DeadLetterStrategy,
+    #[error("invalid_overflow")]
+    Overflow,
+    #[error("invalid_queue_locator_arg")]
+    LeaderLocator,
+    #[error("only classic and quorum queues have message groups")]
+    GroupsInStream,
+    #[error("{}", UnknownGroupBy)]
+    GroupBy,
+    #[error("expected a positive integer, or 0 for no limit")]
+    GroupConcurrency,
+    #[error("it needs {}: {}", GROUP_BY, UnknownGroupBy)]
+    ConcurrencyWithoutGroups,
+    /// A de-duplication argument is invalid, for the reason that [`KeyCache::check`] gives.
+    #[error("{0}")]
+    KeyCache(String),
+    /// The argument is only valid together with the named one.
+    #[error("it needs {0}")]
+    Needs(&'static str),
+}
+
+/// The number in an integer field of any width; `None` for other types.
+pub(super) fn integer(value: &Value) -> Option<i128> {
+    match *value {
+        Value::I8(number) => Some(number.into()),
+        Value::U8(number) => Some(number.into()),
+        Value::I16(number) => Some(number.into()),
+        Value::U16(number) => Some(number.into()),
+        Value::I32(number) => Some(number.into()),
+        Value::U32(number) => Some(number.into()),
+        Value::I64(number) => Some(number.into()),
+        _ => None,
+    }
+}
+
+/// The text of the argument `name`; `None` unless it is a long string in UTF-8.
+pub(super) fn text<'a>(table: &'a Table, name: &str) -> Option<&'a str> {
+    match table.get(name)? {
+        Value::LongStr(text) => std::str::from_utf8(text).ok(),
+        _ => None,
+    }
+}
+
+/// Parses a stream's duration into milliseconds: digits and one of `Y`, `M` (30 days), `D`, `h`,
+/// `m` and `s`. `None` if it is malformed or zero. Saturates on overflow.
+pub fn age_ms(text: &str) -> Option<u64> {
+    const DAY_S: u64 = 24 * 60 * 60;
+    let unit_s = match text.bytes().last()? {
+        b'Y' => 365 * DAY_S,
+        b'M' => 30 * DAY_S,
+        b'D' => DAY_S,
+        b'h' => 60 * 60,
+        b'm' => 60,
+        b's' => 1,
+        _ => return None,
+    };
+    let digits = &text[..text.len() - 1];
+    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let number = digits.parse::<u64>().unwrap_or(u64::MAX);
+    (number > 0).then(|| number.saturating_mul(unit_s * 1_000))
+}
+
+/// The number in a value that must be a non-negative integer.
+fn expect_natural(value: &Value) -> Result<i128, InvalidValue> {
+    let Some(number) = integer(value) else {
+        let type_name = value.type_name();
+        return Err(InvalidValue::NotInteger { type_name });
+    };
+    if number < 0 {
+        return Err(InvalidValue::Negative(number));
+    }
+    Ok(number)
+}
+
+/// The bytes of a value that must be a long string.
+fn expect_string(value: &Value) -> Result<&[u8], InvalidValue> {
+    let Value::LongStr(bytes) = value else {
+        let type_name = value.type_name();
+        return Err(InvalidValue::WrongType { type_name });
+    };
+    Ok(bytes)
+}
+
+/// Checks that a value is one of the strings in `choices`. Any other string gives `error`.
+fn expect_one_of(value: &Value, choices: &[&str], error: InvalidValue) -> Result<(), InvalidValue> {
+    let bytes = expect_string(value)?;
+    if !choices.iter().any(|choice| choice.as_bytes() == bytes) {
+        return Err(error);
+    }
+    Ok(())
+}
+
+pub(super) fn accept_any(_: &Value, _: &Table) -> Result<(), InvalidValue> {
+    Ok(())
+}
+
+pub(super) fn check_string(value: &Value, _: &Table) -> Result<(), InvalidValue> {
+    expect_string(value)?;
+    Ok(())
+}
+
+pub(super) fn check_boolean(value: &Value, _: &Table) -> Result<(), InvalidValue> {
+    if !matches!(value, Value::Bool(_)) {
+        let type_name = value.type_name();
+        return Err(InvalidValue::WrongType { type_name });
+    }
+    Ok(())
+}
+
+/// Accepts an integer that is not negative.
+pub(super) fn check_natural(value: &Value, _: &Table) -> Result<(), InvalidValue> {
+    expect_natural(value)?;
+    Ok(())
+}
+
+pub(super) fn check_positive(value: &Value, _: &Table) -> Result<(), InvalidValue> {
+    if expect_natural(value)? == 0 {
+        return Err(InvalidValue::Zero);
+    }
+    Ok(())
+}
+
+/// Accepts a time to live in milliseconds, from 0 to ten years.
+pub(super) fn check_ttl(value: &Value, _: &Table) -> Result<(), InvalidValue> {
+    let ttl_ms = expect_natural(value)?;
+    if ttl_ms > EXPIRY_MS_MAX {
+        return Err(InvalidValue::ExpiryTooLong(ttl_ms));
+    }
+    Ok(())
+}
+
+/// Accepts the expiry of an unused queue, which is a time to live other than 0.
+pub(super) fn check_queue_expiry(value: &Value, table: &Table) -> Result<(), InvalidValue> {
+    check_positive(value, table)?;
+    check_ttl(value, table)
+}
+
+/// Accepts a stream's retention age: digits and a unit, such as `7D`.
+pub(super) fn check_max_age(value: &Value, _: &Table) -> Result<(), InvalidValue> {
+    let text = std::str::from_utf8(expect_string(value)?).ok();
+    if text.and_then(age_ms).is_none() {
+        return Err(InvalidValue::MaxAge);
+    }
+    Ok(())
+}
+
+pub(super) fn check_max_priority(value: &Value, _: &Table) -> Result<(), InvalidValue> {
+    let priority = expect_natural(value)?;
+    if priority > PRIORITY_MAX {
+        return Err(InvalidValue::PriorityTooHigh(priority));
+    }
+    Ok(())
+}
+
+/// Accepts only version 2 of classic queues.
+pub(super) fn check_queue_version(value: &Value, _: &Table) -> Result<(), InvalidValue> {
+    match expect_natural(value)? {
+        2 => Ok(()),
+        version => Err(InvalidValue::QueueVersion(version)),
+    }
+}
+
+/// Accepts the name of a queue type. The empty name counts as an absent argument.
+pub(super) fn check_queue_type(value: &Value, _: &Table) -> Result<(), InvalidValue> {
+    let name = String::from_utf8_lossy(expect_string(value)?);
+    if !name.is_empty() && Kind::from_name(&name).is_none() {
+        return Err(InvalidValue::QueueType(name.into_owned()));
+    }
+    Ok(())
+}
+
+/// Accepts a routing key for dead letters, if the queue also has a dead-letter exchange.
+pub(super) fn check_dead_letter_key(value: &Value, table: &Table) -> Result<(), InvalidValue> {
+    // Bytes that are not UTF-8 are replaced with longer characters, when the key is used and when
+    // it is exported.
+    let len = String::from_utf8_lossy(expect_string(value)?).len();
+    if len > LEN_MAX {
+        return Err(InvalidValue::RoutingKeyTooLong { len });
+    }
+    if !table.contains("x-dead-letter-exchange") {
+        return Err(InvalidValue::RoutingKeyWithoutExchange);
+    }
+    Ok(())
+}
+
+pub(super) fn check_dead_letter_strategy(value: &Value, _: &Table) -> Result<(), InvalidValue> {
+    expect_one_of(
+        value,
+        DEAD_LETTER_STRATEGIES,
+        InvalidValue::DeadLetterStrategy,
+    )
+}
+
+pub(super) fn check_overflow(value: &Value, _: &Table) -> Result<(), InvalidValue> {
+    expect_one_of(value, OVERFLOW_MODES, InvalidValue::Overflow)
+}
+
+pub(super) fn check_leader_locator(value: &Value, _: &Table) -> Result<(), InvalidValue> {
+    expect_one_of(value, LEADER_LOCATORS, InvalidValue::LeaderLocator)
+}
+
+/// Accepts the key by which a queue forms message groups, unless the queue is a stream.
+pub(super) fn check_group_by(_: &Value, table: &Table) -> Result<(), InvalidValue> {
+    if Kind::of(table) == Kind::Stream {
+        return Err(InvalidValue::GroupsInStream);
+    }
+    let is_valid = text(table, GROUP_BY).is_some_and(|text| text.parse::<GroupBy>().is_ok());
+    if !is_valid {
+        return Err(InvalidValue::GroupBy);
+    }
+    Ok(())
+}
+
+/// Accepts a limit on the unsettled messages of a message group, if the queue has such groups.
+pub(super) fn check_group_concurrency(value: &Value, table: &Table) -> Result<(), InvalidValue> {
+    if expect_natural(value).is_err() {
+        return Err(InvalidValue::GroupConcurrency);
+    }
+    if !table.contains(GROUP_BY) {
+        return Err(InvalidValue::ConcurrencyWithoutGroups);
+    }
+    Ok(())
+}
+
+/// Checks the value of `name`, if that is an argument of the cache for de-duplication keys.
+pub(super) fn check_key_cache_value(name: &str, value: &Value) -> Result<(), InvalidValue> {
+    KeyCache::check(name, value).map_err(|reason| InvalidValue::KeyCache(reason.to_string()))
+}
+
+/// Checks `name`, an argument of a queue's cache for de-duplication keys, and that the queue has
+/// the argument on which it depends. A size needs no TTL: a queue without a TTL just has no cache.
+pub(super) fn check_key_cache(
+    name: &str,
+    value: &Value,
+    table: &Table,
+) -> Result<(), InvalidValue> {
+    check_key_cache_value(name, value)?;
+
+    // Only the cache can take its keys from another header than the default one, which has the same
+    // name as the argument.
+    let names_other_header = name == deduplication::HEADER && value.as_str() != Some(name);
+    let prerequisite = if names_other_header {
+        deduplication::TTL
+    } else {
+        deduplication::ENABLED
+    };
+    if !table.contains(prerequisite) {
+        return Err(InvalidValue::Needs(prerequisite));
+    }
+    Ok(())
+}

@@ -1,0 +1,119 @@
+//! Runtime parameters, and the checkpoint that a shovel keeps in its parameter.
+
+use serde::{Deserialize, Serialize};
+use warren_model::name::VhostName;
+use warren_proto::GroupId;
+
+use crate::auth::Owner;
+
+/// A runtime parameter, opaque to the machine. It is a global parameter if vhost and component are
+/// empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parameter {
+    /// The vhost to which the parameter belongs; empty for a global parameter.
+    pub vhost: VhostName,
+    /// What the parameter configures, such as `shovel`; empty for a global parameter.
+    pub component: String,
+    /// The parameter's name, which is unique within its vhost and component.
+    pub name: String,
+    /// The parameter's value, as JSON text.
+    pub value: String,
+    /// For a shovel or an upstream: the user whose permissions limit its ends in this cluster;
+    /// `None`: no limits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<Owner>,
+    /// Whether the shovel or upstream was restored from a backup. It then does not run until it is
+    /// restarted or set again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stopped: bool,
+    /// For a shovel: its progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<Checkpoint>,
+    /// For a shovel whose user may not declare the shovel's queue: the name of that queue, and the
+    /// name of the server-named queue that is used instead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub substitute: Option<Box<(String, String)>>,
+}
+
+/// A parameter's vhost, component and name.
+pub(super) type ParameterKey = (VhostName, String, String);
+
+impl Parameter {
+    pub(super) fn key(&self) -> ParameterKey {
+        (
+            self.vhost.clone(),
+            self.component.clone(),
+            self.name.clone(),
+        )
+    }
+
+    /// Whether the parameter belongs to the cluster, and not to a vhost.
+    pub(super) fn is_global(&self) -> bool {
+        self.vhost.is_empty() && self.component.is_empty()
+    }
+
+    /// Whether this is a shovel whose checkpoint has [`Landmarks`].
+    pub(super) fn has_landmarks(&self) -> bool {
+        self.checkpoint
+            .is_some_and(|checkpoint| !checkpoint.landmarks.is_empty())
+    }
+
+    /// The checkpoint from which the shovel resumes when its definition is `value`. If that differs
+    /// from this parameter's value, the shovel was edited, and counts its messages anew.
+    pub(super) fn checkpoint_for(&self, value: &str) -> Option<Checkpoint> {
+        let mut checkpoint = self.checkpoint?;
+        if self.value != value {
+            checkpoint.remaining = None;
+        }
+        Some(checkpoint)
+    }
+}
+
+/// A shovel's progress, from which the next node that runs it resumes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    /// The number of messages to move before the shovel deletes itself; `None`: no limit.
+    pub remaining: Option<u64>,
+    /// The next offset to read, if the source is a stream.
+    pub offset: Option<u64>,
+    /// The stream to which `offset` refers, if the source is a stream.
+    pub stream: Option<StreamStart>,
+    /// Empty unless the source is another broker's stream.
+    #[serde(default, skip_serializing_if = "Landmarks::is_empty")]
+    pub landmarks: Landmarks,
+}
+
+/// The messages by which a shovel tells its remote stream from a new one with the same name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Landmarks {
+    /// The oldest message that the stream had when the shovel last connected.
+    pub first: Option<Landmark>,
+    /// The message at [`Checkpoint::offset`], or the one before it.
+    pub latest: Option<Landmark>,
+}
+
+/// A message that a shovel has seen in its stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Landmark {
+    /// The message's offset in the stream.
+    pub offset: u64,
+    /// A hash of what the message's publisher has sent.
+    pub fingerprint: u64,
+}
+
+/// Which stream a shovel reads, and since when.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamStart {
+    /// A hash of the stream's address and the consumer's arguments.
+    pub source: u64,
+    /// The group id of a local stream.
+    pub group: Option<GroupId>,
+    /// When the shovel began to read the stream, in seconds since 1970.
+    pub time_s: u64,
+}
+
+impl Landmarks {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}

@@ -202,7 +202,9 @@ fn others(config: &Config, open_replicas: OpenReplicas) -> anyhow::Result<Vec<Me
         .unwrap_or_default();
     if let Some(replicas) = open_replicas(config)? {
         let mut machine = MetadataMachine::new();
-        if replicas.replay(GROUP, &mut machine)? && !machine.catalog().cluster_id().is_empty() {
+        if replicas.replay(GROUP, &mut machine)?.is_replayed()
+            && !machine.catalog().cluster_id().is_empty()
+        {
             members = MemberRow::all(machine.catalog());
         }
     }

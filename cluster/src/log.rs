@@ -20,7 +20,7 @@ use warren_proto::transport::{self as wire, BodyPosition};
 
 use self::bodies::{BodyKey, Stripped};
 use self::remains::Remains;
-use crate::GroupId;
+use crate::{GroupId, NodeId};
 
 pub mod bodies;
 pub mod memory;
@@ -43,25 +43,40 @@ pub struct LogEntry {
 }
 
 impl From<LogEntry> for wire::LogEntry {
-    fn from(
-        LogEntry {
-            index,
-            term,
-            kind,
-            data,
-        }: LogEntry,
-    ) -> Self {
+    fn from(entry: LogEntry) -> Self {
         Self {
-            index,
-            term,
-            kind: kind.into(),
-            data,
+            index: entry.index,
+            term: entry.term,
+            kind: entry.kind.into(),
+            data: entry.data,
             references: Vec::new(),
         }
     }
 }
 
-/// Names a range of the data of the entry at `index` to a peer.
+/// Identifies a log entry within a node's store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EntryId {
+    /// The group whose log has the entry.
+    pub group: GroupId,
+    /// The generation under which that log is stored.
+    pub generation: u32,
+    /// The entry's position in the log.
+    pub index: u64,
+}
+
+impl EntryId {
+    /// The id of the entry at `index` in this generation of the group's log.
+    pub fn new(group: GroupId, generation: u32, index: u64) -> Self {
+        Self {
+            group,
+            generation,
+            index,
+        }
+    }
+}
+
+/// Describes, for a peer, a byte range in the data of the entry at `index`.
 pub(crate) fn body_position(index: u64, range: Range<usize>) -> BodyPosition {
     BodyPosition {
         index,
@@ -91,30 +106,31 @@ pub enum Write {
         /// its replacement is removed.
         stored_last: u64,
     },
-    /// Stores an entry of an incoming snapshot or of a rebuild, which holds its [`bodies`] whether
-    /// they are stored or not. It reads as corrupt while one is missing.
+    /// Stores an entry of an incoming snapshot or of a rebuild without its shared [`bodies`], which
+    /// may be stored already or follow later. The entry reads as corrupt while one is missing.
     AppendStripped {
         /// The group that the entry belongs to.
         group: GroupId,
         /// The generation, which must have no entry at this index.
         generation: u32,
-        /// The entry.
+        /// The entry, with references in place of its shared bodies.
         stripped: Stripped,
     },
-    /// Stores what is left of an entry, for a repair. It reads as corrupt.
+    /// Stores what is left of a damaged entry, so that a repair can use it. The entry reads as
+    /// corrupt.
     Remains {
         /// The group that the entry belongs to.
         group: GroupId,
         /// The generation, which must have no entry at this index.
         generation: u32,
-        /// The entry.
+        /// The entry, and the ranges of its data that may be wrong.
         remains: Remains,
     },
-    /// Stores a body that an entry holds, unless the store has it.
+    /// Stores a shared body that a stored entry refers to, unless the store has it intact.
     Body {
-        /// The group of that entry.
+        /// The group of the entry that refers to the body.
         group: GroupId,
-        /// The body's key.
+        /// The key by which entries refer to the body.
         key: BodyKey,
         /// The bytes that the key names.
         data: Bytes,
@@ -160,7 +176,7 @@ pub enum Write {
         /// The index of the last entry that the snapshot covers.
         snapshot_index: u64,
     },
-    /// Removes a generation's entries and snapshots. Its number may be used again.
+    /// Removes a generation's entries and snapshots. The generation's number may be used again.
     DropGeneration {
         /// The group that the generation belongs to.
         group: GroupId,
@@ -197,29 +213,34 @@ impl Write {
     /// The approximate number of bytes that this write puts on disk, if none of its [`bodies`] is
     /// stored yet.
     pub fn len(&self) -> usize {
-        const RECORD: usize = 40;
+        /// About what a record takes besides its data: key, header and checksum.
+        const RECORD_OVERHEAD: usize = 40;
+
         match self {
-            Self::Append { entries, .. } => {
-                entries.iter().map(|entry| RECORD + entry.data.len()).sum()
+            Self::Append { entries, .. } => entries
+                .iter()
+                .map(|entry| RECORD_OVERHEAD + entry.data.len())
+                .sum(),
+            Self::State { state, .. } => {
+                let members = state.voters.len() + state.learners.len();
+                RECORD_OVERHEAD + members * size_of::<NodeId>()
             }
-            Self::State { state, .. } => RECORD + 8 * (state.voters.len() + state.learners.len()),
             Self::Remove { ranges, .. } => {
-                let entries = |range: &Range<u64>| {
-                    range
-                        .end
-                        .saturating_sub(range.start)
-                        .min(REMOVED_SINGLY_MAX)
-                };
-                ranges
-                    .iter()
-                    .map(|range| RECORD * entries(range) as usize)
-                    .sum()
+                let mut bytes = 0;
+                for range in ranges {
+                    let entries = range.end.saturating_sub(range.start);
+                    let tombstones = entries.min(REMOVED_SINGLY_MAX);
+                    bytes += RECORD_OVERHEAD * tombstones as usize;
+                }
+                bytes
             }
-            Self::Remains { remains, .. } => RECORD + remains.entry.data.len(),
-            Self::AppendStripped { stripped, .. } => RECORD + stripped.len(),
-            Self::SnapshotChunk { data, .. } | Self::Body { data, .. } => RECORD + data.len(),
+            Self::Remains { remains, .. } => RECORD_OVERHEAD + remains.entry.data.len(),
+            Self::AppendStripped { stripped, .. } => RECORD_OVERHEAD + stripped.len(),
+            Self::SnapshotChunk { data, .. } | Self::Body { data, .. } => {
+                RECORD_OVERHEAD + data.len()
+            }
             Self::RemoveSnapshot { .. } | Self::DropGeneration { .. } | Self::DropGroup { .. } => {
-                RECORD
+                RECORD_OVERHEAD
             }
         }
     }
@@ -240,23 +261,42 @@ impl Write {
 /// Reads may run on any thread at any time. A single read sees a concurrent write completely or not
 /// at all; there is no isolation across calls. A group or generation that was never written reads
 /// as empty. Index ranges include their start and exclude their end.
+///
+/// The default methods suit a store that has no disk and shares no bodies.
 pub trait LogStore: Send + Sync + 'static {
-    /// Every group with a state, ascending.
+    /// Lists every group that has a replica state, ascending.
+    ///
+    /// # Errors
+    /// If the store is damaged, or the device fails.
     fn groups(&self) -> Result<Vec<GroupId>, Error>;
 
-    /// The group's latest replica state. `None` if no state was written, or the group was dropped.
+    /// Reads the group's latest replica state. `None` if no state was written, or the group was
+    /// dropped.
+    ///
+    /// # Errors
+    /// If the state or the store is damaged, or the device fails.
     fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error>;
 
-    /// Every generation of the group that an entry or a chunk is stored under, ascending.
+    /// Lists every generation of the group that an entry or a chunk is stored under, ascending.
+    ///
+    /// # Errors
+    /// If the store is damaged, or the device fails.
     fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error>;
 
-    /// The index of the last stored entry.
+    /// The index of the generation's last stored entry; `None` if it has no entry.
+    ///
+    /// # Errors
+    /// If the store is damaged, or the device fails.
     fn last_index(&self, group: GroupId, generation: u32) -> Result<Option<u64>, Error>;
 
-    /// The stored entries in `range`, ascending. Missing entries are skipped.
+    /// Reads the stored entries in `range`, ascending. Missing entries are skipped.
     ///
     /// Stops before the entry that would bring the sum of the data over `bytes_max`, or earlier if
     /// its record on the disk would. Returns at least one entry if the range holds any.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] or [`Error::Unreadable`] names the first entry that cannot be read.
+    /// [`Error::Damaged`] if the store as a whole is.
     fn entries(
         &self,
         group: GroupId,
@@ -266,11 +306,15 @@ pub trait LogStore: Send + Sync + 'static {
     ) -> Result<Vec<LogEntry>, Error>;
 
     /// Reads the entry at `index`; `None` if it is not stored.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if the entry or one of its bodies is, [`Error::Unreadable`] if the device
+    /// fails, and [`Error::Damaged`] if the store as a whole is.
     fn entry(&self, group: GroupId, generation: u32, index: u64)
     -> Result<Option<LogEntry>, Error>;
 
-    /// Like [`LogStore::entry`], but pending if that might wait for a disk. The default suits a
-    /// store without one.
+    /// Reads the entry at `index` if that needs no wait for the disk. Otherwise the result is
+    /// pending, and the caller has [`LogStore::entry`] called on another thread.
     fn entry_from_memory(
         &self,
         group: GroupId,
@@ -280,8 +324,10 @@ pub trait LogStore: Send + Sync + 'static {
         Poll::Ready(self.entry(group, generation, index))
     }
 
-    /// Like [`LogStore::entry`], without reading the shared bodies. The defaults of this and the
-    /// next four methods suit a store that shares none.
+    /// Reads the entry at `index` without its shared bodies; `None` if it is not stored.
+    ///
+    /// # Errors
+    /// If the entry or the store is damaged, or the device fails. A damaged body is no error.
     fn stripped_entry(
         &self,
         group: GroupId,
@@ -291,7 +337,11 @@ pub trait LogStore: Send + Sync + 'static {
         Ok(self.entry(group, generation, index)?.map(Stripped::from))
     }
 
-    /// Like [`LogStore::entries`], without reading the shared bodies or counting them.
+    /// Reads the stored entries in `range` without their shared bodies, ascending. It stops as
+    /// [`LogStore::entries`] does, but the bodies do not count for `bytes_max`.
+    ///
+    /// # Errors
+    /// If one of the entries or the store is damaged, or the device fails.
     fn stripped_entries(
         &self,
         group: GroupId,
@@ -306,8 +356,11 @@ pub trait LogStore: Send + Sync + 'static {
             .collect())
     }
 
-    /// What is intact of a corrupt entry, with its [outline](remains::outline); `None` if nothing
-    /// is known to be. Fails only with an error of the device.
+    /// Reads what is intact of a corrupt entry, with its [outline](remains::outline) restored;
+    /// `None` if no part is known to be intact.
+    ///
+    /// # Errors
+    /// Only if the device fails.
     fn remains(
         &self,
         _group: GroupId,
@@ -327,7 +380,10 @@ pub trait LogStore: Send + Sync + 'static {
         0
     }
 
-    /// Reads one chunk of a machine snapshot.
+    /// Reads one chunk of a machine snapshot; `None` if it is not stored.
+    ///
+    /// # Errors
+    /// If the chunk or the store is damaged, or the device fails.
     fn snapshot_chunk(
         &self,
         group: GroupId,
@@ -338,6 +394,10 @@ pub trait LogStore: Send + Sync + 'static {
 
     /// Carries out `writes` in order: all or nothing. An empty list with `sync` makes earlier
     /// writes durable.
+    ///
+    /// # Errors
+    /// If the disk is full, the store is damaged, or the device fails. The outcome is then unknown,
+    /// and the store must be opened again.
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error>;
 
     /// The size in bytes that one call of [`LogStore::write`] should not exceed, unless a single
@@ -347,12 +407,15 @@ pub trait LogStore: Send + Sync + 'static {
     }
 
     /// Whether background work lags so far behind that further large writes would stall all writes.
-    /// Ends by itself.
+    /// Congestion ends without any action of the caller.
     fn is_congested(&self) -> bool {
         false
     }
 
     /// The store's size on disk in bytes, including removed data whose space is not reclaimed yet.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if the store's directory cannot be listed.
     fn disk_usage(&self) -> Result<u64, Error>;
 }
 
@@ -465,7 +528,7 @@ pub enum Error {
         /// The operating system's error.
         reason: String,
     },
-    /// Other reading, or writing, failed.
+    /// Any other read, or a write, has failed.
     #[error("the store failed: {0}")]
     Io(String),
 }
@@ -482,8 +545,8 @@ impl Error {
         )
     }
 
-    /// The group whose running replica can repair this by itself; `None` if the store as a whole
-    /// has failed.
+    /// The group whose running replica can repair this error by itself; `None` if the store as a
+    /// whole has failed.
     pub fn repairable_by(&self) -> Option<GroupId> {
         match self {
             Self::Missing { group, .. }

@@ -13,30 +13,59 @@ pub struct OfflineStore {
     versions: Versions,
 }
 
+/// What [`OfflineStore::replay`] has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplayOutcome {
+    /// The replica's log was applied to the machine.
+    Replayed,
+    /// The store has no replica of the group, so the machine is unchanged.
+    NoReplica,
+}
+
+impl ReplayOutcome {
+    /// Whether the store has a replica of the group, whose log was applied.
+    pub fn is_replayed(self) -> bool {
+        self == Self::Replayed
+    }
+}
+
 impl OfflineStore {
-    /// `store` is the store of a node that does not run.
+    /// Wraps the `store` of a node that does not run. `versions` are the format versions that this
+    /// build can replay.
     pub fn new(store: Box<dyn LogStore>, versions: Versions) -> Self {
         Self { store, versions }
     }
 
     /// The stored state of the group's replica. `None` if the store has no replica of the group, or
     /// only a tombstone.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
     pub fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, log::Error> {
         Ok(self.store.state(group)?.filter(|state| !state.removed))
     }
 
-    /// Applies the replica's whole log to `machine`, including uncommitted entries. Returns whether
-    /// the replica exists.
-    pub fn replay<M: Machine>(&self, group: GroupId, machine: &mut M) -> Result<bool, Error> {
+    /// Applies the replica's whole log to `machine`, including uncommitted entries.
+    ///
+    /// # Errors
+    /// If the replica's state, snapshot or log cannot be read, or has an unsupported version.
+    pub fn replay<M: Machine>(
+        &self,
+        group: GroupId,
+        machine: &mut M,
+    ) -> Result<ReplayOutcome, Error> {
         let Some(state) = self.state(group)? else {
-            return Ok(false);
+            return Ok(ReplayOutcome::NoReplica);
         };
         forced_recovery::replay(self.store.as_ref(), group, &state, machine, &self.versions)?;
-        Ok(true)
+        Ok(ReplayOutcome::Replayed)
     }
 
     /// Performs a forced recovery offline: when the node next starts, the group consists of
     /// `voters`. See [`forced_recovery`](crate::group::forced_recovery).
+    ///
+    /// # Errors
+    /// If the replica's state cannot be read, or the write fails.
     pub fn recover(
         &self,
         group: GroupId,

@@ -6,6 +6,7 @@
 
 use bytes::BytesMut;
 
+/// Defines the trait `Append`, with one method for each `name type, conversion;` that is listed.
 macro_rules! numbers {
     ($($name:ident $kind:ty, $to_bytes:ident;)*) => {
         /// Appends numbers and bytes at the end of a buffer.

@@ -10,7 +10,7 @@ use tonic::Status;
 use tonic::codec::{self, BufferSettings, EncodeBuf};
 use tonic_prost::ProstDecoder;
 
-/// Encodes `T` and decodes `U`.
+/// A gRPC codec that encodes protobuf messages of type `T`, and decodes those of type `U`.
 #[derive(Default)]
 pub(crate) struct Codec<T, U>(PhantomData<(T, U)>);
 

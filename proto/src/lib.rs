@@ -69,8 +69,8 @@ pub mod node {
     include!(concat!(env!("OUT_DIR"), "/warren.node.rs"));
 
     impl OpenGrant {
-        /// No node has this id.
-        pub const ANY_NODE: u64 = 0;
+        /// The value of `node` for a lease that any node may hold. No node has this id.
+        pub const ANY_NODE: crate::NodeId = 0;
     }
 }
 
@@ -85,11 +85,12 @@ pub mod backup {
     include!(concat!(env!("OUT_DIR"), "/warren.backup.rs"));
 
     impl Part {
-        /// The number of its messages, with all those in bundles.
+        /// The number of messages in this part, counting each message of a bundle.
         pub fn count(&self) -> u64 {
             self.messages
                 .iter()
-                .map(|message| u64::from(message.state.as_ref().map_or(1, |state| state.count())))
+                .map(|message| message.state.as_ref().map_or(1, |state| state.count()))
+                .map(u64::from)
                 .sum()
         }
     }

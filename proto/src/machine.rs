@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::version;
 
-/// The metadata of a log entry. The same on every replica.
+/// What a machine is told about a log entry besides its payload. It is the same on every replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
     /// The entry's log index.
@@ -23,9 +23,9 @@ pub struct Meta {
 /// The version and time that a machine remembers from the entries that it has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
-    /// The highest format version.
+    /// The highest format version of any applied entry.
     pub version: u16,
-    /// The timestamp of the last entry.
+    /// The timestamp of the last applied entry, in milliseconds since 1970.
     pub time_ms: u64,
     /// How far that timestamp is behind the time that the nodes agree on. `None` if they did not
     /// agree on any.
@@ -66,12 +66,12 @@ pub trait Machine: 'static {
     /// same way.
     fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Self::Effect>);
 
-    /// Takes the place of [`Machine::apply`] for the entry at `index`, of which no copy is left.
-    /// The entries that follow were proposed for a machine that had applied it.
+    /// Is called instead of [`Machine::apply`] for the entry at `index` if no replica has a copy of
+    /// it left. The entries that follow were proposed for a machine that had applied it.
     fn apply_lost(&mut self, _index: u64) {}
 
-    /// Takes the place of [`Machine::apply`] for an entry whose bodies are lost as far as they lie
-    /// in `holes`. All its other bytes are intact.
+    /// Is called instead of [`Machine::apply`] for a damaged entry. The parts of its message bodies
+    /// that lie in `holes` are lost; all its other bytes are intact.
     fn apply_partial(
         &mut self,
         meta: &Meta,
@@ -87,6 +87,10 @@ pub trait Machine: 'static {
     fn snapshot(&self) -> Vec<Bytes>;
 
     /// Replaces the state with the one in `chunks`, which [`Machine::snapshot`] returned.
+    ///
+    /// # Errors
+    /// If the chunks are not a valid snapshot, or are of a version that this build does not
+    /// support.
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError>;
 
     /// The version and time of the last applied entry, or the default if the machine does not track
@@ -98,8 +102,7 @@ pub trait Machine: 'static {
     /// Whether the entry at `index` must stay readable after it was compacted.
     fn is_live(&self, index: u64) -> bool;
 
-    /// The entries that must stay readable: ascending ranges of their indexes, which do not
-    /// overlap.
+    /// The indexes of the entries that must stay readable, as ascending ranges that do not overlap.
     fn live(&self) -> Vec<Range<u64>>;
 
     /// The approximate size of the live entries, in bytes.
@@ -111,6 +114,6 @@ pub trait Machine: 'static {
     fn take_freed(&mut self, out: &mut Vec<u64>);
 }
 
-/// Names bytes that the entries of several groups have in common. No client can give different
-/// bytes the same name.
+/// The name of a shared body: bytes that the entries of several groups have in common. No client
+/// can give different bytes the same name.
 pub type BodyName = [u8; 42];

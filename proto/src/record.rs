@@ -4,24 +4,26 @@
 //!
 //! ```text
 //! log entry of a queue = batch*
-//! batch                = node:u64 incarnation:u64 id:u64 first_seq:u64 count:u32 len:u32 speculation:u64
-//!                        command*                                                                     (len bytes)
-//! speculation          = 0, or else 4 * term + 2 * is_resent + 1
-//! command              = kind:u8 len:u32 payload                                                      (len bytes)
-//! publish payload      = format:u8 flags:u8 [priority:u8 if FLAG_PRIORITY] [ttl_ms:u64 if FLAG_TTL]
-//!                        [group:u64 id:u64 floor:u64 if FLAG_ORIGIN] [len:u32 shortstr* if FLAG_BCC]
-//!                        [len:u32 queue.Annotations if FLAG_ANNOTATIONS]
-//!                        exchange:shortstr routing_key:shortstr properties_len:u32 properties body
-//! broadcast payload    = number:u64 publish-payload
-//! restore payload      = len:u32 queue.Restore publish-payload
-//! append payload       = len:u32 queue.Append publish-payload
-//! call payload         = len:u32 request [publish-payload]
-//! settle payload       = outcome:u8 (first:u64 len:u32)*
-//! events               = group:u64 recovery_epoch:u64 term:u64 applied:u64 credit:u32
-//!                        refused:u32 (first:u64 len:u32)*  replies:u32 (seq:u64 len:u32 queue.Reply)*
-//!                        deliveries:u32 (consumer:u32 delivery_id:u64 seq:u64 get_seq:u64 flags:u8
-//!                                        acquired:u32 failed:u32 len:u32 (publish-payload | chunk))*
-//! chunk                = first:u64 messages:u32 entries:u16 time_ms:u64 last:u64 entry*
+//! batch             = node:u64 incarnation:u64 id:u64 first_seq:u64 count:u32 len:u32
+//!                     speculation:u64 command*                  the commands have len bytes
+//! speculation       = 0, or else 4 * term + 2 * is_resent + 1
+//! command           = kind:u8 len:u32 payload                   the payload has len bytes
+//! publish payload   = format:u8 flags:u8 [priority:u8 if FLAG_PRIORITY] [ttl_ms:u64 if FLAG_TTL]
+//!                     [group:u64 id:u64 floor:u64 if FLAG_ORIGIN] [len:u32 shortstr* if FLAG_BCC]
+//!                     [len:u32 queue.Annotations if FLAG_ANNOTATIONS]
+//!                     exchange:shortstr routing_key:shortstr properties_len:u32 properties body
+//! broadcast payload = number:u64 publish-payload
+//! restore payload   = len:u32 queue.Restore publish-payload
+//! append payload    = len:u32 queue.Append publish-payload
+//! call payload      = len:u32 request [publish-payload]
+//! settle payload    = outcome:u8 (first:u64 len:u32)*
+//! events            = group:u64 recovery_epoch:u64 term:u64 applied:u64 credit:u32
+//!                     refused:u32 (first:u64 len:u32)*
+//!                     replies:u32 (seq:u64 len:u32 queue.Reply)*
+//!                     deliveries:u32 delivery*
+//! delivery          = consumer:u32 delivery_id:u64 seq:u64 get_seq:u64 flags:u8
+//!                     acquired:u32 failed:u32 len:u32 (publish-payload | chunk)
+//! chunk             = first:u64 messages:u32 entries:u16 time_ms:u64 last:u64 entry*
 //! ```
 //!
 //! A session encodes a batch once. The bytes then travel unchanged to the queue's leader and into
@@ -33,10 +35,29 @@
 //! have no sequence numbers: applying one of them twice does no harm.
 
 use bytes::{Buf, Bytes, BytesMut};
-use prost::Message as _;
 
+pub use self::broadcast::{Part, PayloadId, messages, parts};
+pub use self::chunk::ChunkHead;
+pub use self::events::{Delivery, Events};
+pub use self::exit::Exit;
+pub use self::peek::{
+    BatchSummary, may_be_throttled, only_acknowledges, only_settles, peek, peek_read,
+    reads_ready_messages,
+};
+pub use self::span::{for_intact_commands, is_in_hole};
+pub use self::speculation::Speculation;
+pub use self::writer::{BatchWriter, system};
 use crate::buffer::Append;
-use crate::queue;
+use crate::{NodeId, queue};
+
+mod broadcast;
+mod chunk;
+mod events;
+mod exit;
+mod peek;
+mod span;
+mod speculation;
+mod writer;
 
 /// A client's connection to one node. Never reused: `incarnation` tells apart the connections of
 /// earlier processes of that node.
@@ -55,7 +76,7 @@ use crate::queue;
 )]
 pub struct SessionId {
     /// The node that the client is connected to.
-    pub node: u64,
+    pub node: NodeId,
     /// Identifies the process that accepted the connection: a number that grows with every start of
     /// the node.
     pub incarnation: u64,
@@ -74,21 +95,18 @@ impl SessionId {
 }
 
 impl queue::Resync {
-    /// Takes out the request to the replica on the session's own node, if there is one.
+    /// Moves the consumers that read on the replica of the session's own node into a request of
+    /// their own. `None` if there are none.
     pub fn take_local(&mut self) -> Option<Self> {
-        let Self {
-            node,
-            incarnation,
-            id,
-            number,
-            ..
-        } = *self;
         let local = std::mem::take(&mut self.local);
-        (!local.is_empty()).then(|| Self {
-            node,
-            incarnation,
-            id,
-            number,
+        if local.is_empty() {
+            return None;
+        }
+        Some(Self {
+            node: self.node,
+            incarnation: self.incarnation,
+            id: self.id,
+            number: self.number,
             local,
             ..Self::default()
         })
@@ -105,7 +123,7 @@ impl queue::Resync {
 }
 
 impl queue::Restore {
-    /// How many messages the record stands for.
+    /// The number of messages that this record of a backup stands for: 1, unless it is a bundle.
     pub fn count(&self) -> u32 {
         self.messages.unwrap_or(1)
     }
@@ -129,7 +147,12 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub const BATCH_HEADER_LEN: usize = 48;
 /// The length of a command's header, which precedes its payload, in bytes.
 pub const COMMAND_HEADER_LEN: usize = 5;
+/// The length of the prefix with which a field of any length begins.
+const LEN_PREFIX_LEN: usize = size_of::<u32>();
+/// The length of the prefix with which a short string begins.
+const SHORT_PREFIX_LEN: usize = size_of::<u8>();
 
+// The flags of a publish payload.
 const FLAG_TTL: u8 = 1;
 const FLAG_PERSISTENT: u8 = 2;
 const FLAG_PRIORITY: u8 = 4;
@@ -139,6 +162,7 @@ const FLAG_MOVED: u8 = 32;
 const FLAG_ANNOTATIONS: u8 = 64;
 const FLAG_REPEAT: u8 = 128;
 
+// The kinds of commands. They are stored in logs, so their numbers never change.
 const KIND_PUBLISH: u8 = 1;
 const KIND_SETTLE: u8 = 2;
 const KIND_ATTACH: u8 = 3;
@@ -188,12 +212,14 @@ pub enum Outcome {
     /// basic.nack with requeue, or basic.recover: the message is requeued, and the delivery does
     /// not count as failed.
     Release = 4,
-    /// basic.nack without requeue: like `Discard`, but the delivery does not count as failed.
+    /// basic.nack without requeue: the queue drops or dead-letters the message, and the delivery
+    /// does not count as failed.
     Decline = 5,
 }
 
 impl Outcome {
-    /// What the flags of AMQP 1.0's outcome `modified` ask for.
+    /// Translates AMQP 1.0's outcome `modified`, given its flags `delivery-failed` and
+    /// `undeliverable-here`.
     pub fn modified(is_failed: bool, is_undeliverable: bool) -> Self {
         match (is_failed, is_undeliverable) {
             (true, true) => Self::Discard,
@@ -225,17 +251,22 @@ pub struct NumberRange {
 }
 
 impl NumberRange {
+    /// The length of an encoded range, in bytes.
+    const ENCODED_LEN: usize = size_of::<u64>() + size_of::<u32>();
+
     /// Adds `number`, which is greater than all numbers in `ranges`. Extends the last range if
     /// `number` follows it directly.
     pub fn push(ranges: &mut Vec<Self>, number: u64) {
-        match ranges.last_mut() {
-            Some(range) if range.first + u64::from(range.len) == number && range.len < u32::MAX => {
-                range.len += 1
-            }
-            _ => ranges.push(Self {
+        if let Some(last) = ranges.last_mut()
+            && last.first + u64::from(last.len) == number
+            && last.len < u32::MAX
+        {
+            last.len += 1;
+        } else {
+            ranges.push(Self {
                 first: number,
                 len: 1,
-            }),
+            });
         }
     }
 
@@ -260,6 +291,9 @@ pub struct Origin {
 }
 
 impl Origin {
+    /// The length of an encoded origin, in bytes.
+    const ENCODED_LEN: usize = 3 * size_of::<u64>();
+
     /// This bit of `group` keeps the numbers of a queue's messages apart from those of its dead
     /// letters.
     pub const FORWARDED: u64 = 1 << 63;
@@ -269,7 +303,8 @@ impl Origin {
     /// This bit of `group` marks a dead letter that is sent again if it is refused.
     pub const RETRIED: u64 = 1 << 61;
 
-    /// The origin of the message with the number `seq` in the queue that `group` identifies.
+    /// The origin of a message that a shovel or a federation link forwards. `seq` is its number in
+    /// the source queue, which `group` identifies.
     pub fn forwarded(group: u64, seq: u64) -> Self {
         Self {
             group: group | Self::FORWARDED,
@@ -302,6 +337,19 @@ pub enum Format {
     /// Several messages for a stream, as the stream protocol has them. Only a stream stores this,
     /// and no consumer gets it.
     Bundle = 3,
+}
+
+impl Format {
+    #[inline]
+    fn decode(byte: u8) -> Result<Self> {
+        match byte {
+            0 => Ok(Self::Amqp091),
+            1 => Ok(Self::Amqp10),
+            2 => Ok(Self::Mqtt),
+            3 => Ok(Self::Bundle),
+            _ => Err(Error::Invalid("format")),
+        }
+    }
 }
 
 /// A message that a session sends to a queue. Its body is in parts that follow each other.
@@ -344,21 +392,30 @@ pub struct Payload<'a, Body> {
 }
 
 impl Publish<'_> {
-    /// Length of this message's publish payload in bytes.
+    /// The length of this message's publish payload, in bytes.
     pub fn payload_len(&self) -> usize {
-        let body: usize = self.body.iter().map(Bytes::len).sum();
-        let priority = usize::from(self.priority.is_some());
-        let ttl = if self.ttl_ms.is_some() { 8 } else { 0 };
-        let origin = if self.origin.is_some() { 24 } else { 0 };
-        let optional = |bytes: &[u8]| if bytes.is_empty() { 0 } else { 4 + bytes.len() };
-        let head = 2 + priority + ttl + origin + optional(self.bcc) + optional(self.annotations);
-        head + 1
-            + self.exchange.len()
-            + 1
-            + self.routing_key.len()
-            + 4
-            + self.properties.len()
-            + body
+        const FORMAT_AND_FLAGS_LEN: usize = 2;
+
+        let mut len = FORMAT_AND_FLAGS_LEN;
+        if self.priority.is_some() {
+            len += size_of::<u8>();
+        }
+        if self.ttl_ms.is_some() {
+            len += size_of::<u64>();
+        }
+        if self.origin.is_some() {
+            len += Origin::ENCODED_LEN;
+        }
+        for optional in [self.bcc, self.annotations] {
+            if !optional.is_empty() {
+                len += LEN_PREFIX_LEN + optional.len();
+            }
+        }
+
+        len += SHORT_PREFIX_LEN + self.exchange.len();
+        len += SHORT_PREFIX_LEN + self.routing_key.len();
+        len += LEN_PREFIX_LEN + self.properties.len();
+        len + self.body.iter().map(Bytes::len).sum::<usize>()
     }
 
     /// Appends the publish payload to `out`.
@@ -379,6 +436,7 @@ impl Publish<'_> {
             | flag(!self.annotations.is_empty(), FLAG_ANNOTATIONS);
         out.put_u8(self.format as u8);
         out.put_u8(flags);
+
         if let Some(priority) = self.priority {
             out.put_u8(priority);
         }
@@ -396,6 +454,7 @@ impl Publish<'_> {
                 out.put_slice(optional);
             }
         }
+
         for short in [self.exchange, self.routing_key] {
             out.put_u8(u8::try_from(short.len()).expect("a short string has at most 255 bytes"));
             out.put_slice(short);
@@ -409,52 +468,52 @@ impl Publish<'_> {
 }
 
 impl<'a> Stored<'a> {
-    /// Decodes a publish payload. Fails if it has a format that this build does not know.
-    pub fn decode(payload: &'a [u8]) -> Result<Self> {
-        let rest = &mut &*payload;
-        let format = match take_u8(rest, "format")? {
-            0 => Format::Amqp091,
-            1 => Format::Amqp10,
-            2 => Format::Mqtt,
-            3 => Format::Bundle,
-            _ => return Err(Error::Invalid("format")),
-        };
-        let flags = take_u8(rest, "publish flags")?;
-        let has = |flag: u8| flags & flag != 0;
-        let optional = |flag, rest: &mut &'a [u8], what| {
-            if has(flag) {
-                take_long(rest, what)
-            } else {
-                Ok(&[][..])
-            }
-        };
-        Ok(Self {
+    /// Decodes a publish payload.
+    ///
+    /// # Errors
+    /// If the payload is truncated, or has a format that this build does not know.
+    pub fn decode(mut payload: &'a [u8]) -> Result<Self> {
+        let input = &mut payload;
+        let format = Format::decode(take_u8(input, "format")?)?;
+        let flags = take_u8(input, "publish flags")?;
+        let has_flag = |flag: u8| flags & flag != 0;
+
+        let mut message = Self {
             format,
-            persistent: has(FLAG_PERSISTENT),
-            is_moved: has(FLAG_MOVED),
-            is_repeat: has(FLAG_REPEAT),
-            priority: has(FLAG_PRIORITY)
-                .then(|| take_u8(rest, "priority"))
-                .transpose()?,
-            ttl_ms: has(FLAG_TTL).then(|| take_u64(rest, "ttl")).transpose()?,
-            origin: match has(FLAG_ORIGIN) {
-                true => Some(Origin {
-                    group: take_u64(rest, "origin")?,
-                    id: take_u64(rest, "origin")?,
-                    floor: take_u64(rest, "origin")?,
-                }),
-                false => None,
-            },
-            bcc: optional(FLAG_BCC, rest, "bcc")?,
-            annotations: optional(FLAG_ANNOTATIONS, rest, "annotations")?,
-            exchange: take_short(rest, "exchange")?,
-            routing_key: take_short(rest, "routing key")?,
-            properties: take_long(rest, "properties")?,
-            body: rest,
-        })
+            persistent: has_flag(FLAG_PERSISTENT),
+            is_moved: has_flag(FLAG_MOVED),
+            is_repeat: has_flag(FLAG_REPEAT),
+            ..Self::default()
+        };
+        if has_flag(FLAG_PRIORITY) {
+            message.priority = Some(take_u8(input, "priority")?);
+        }
+        if has_flag(FLAG_TTL) {
+            message.ttl_ms = Some(take_u64(input, "ttl")?);
+        }
+        if has_flag(FLAG_ORIGIN) {
+            message.origin = Some(Origin {
+                group: take_u64(input, "origin")?,
+                id: take_u64(input, "origin")?,
+                floor: take_u64(input, "origin")?,
+            });
+        }
+        if has_flag(FLAG_BCC) {
+            message.bcc = take_long(input, "bcc")?;
+        }
+        if has_flag(FLAG_ANNOTATIONS) {
+            message.annotations = take_long(input, "annotations")?;
+        }
+
+        message.exchange = take_short(input, "exchange")?;
+        message.routing_key = take_short(input, "routing key")?;
+        message.properties = take_long(input, "properties")?;
+        message.body = input;
+        Ok(message)
     }
 
-    /// The origin, if the queue that has dead-lettered the message sends it.
+    /// The message's origin, if it is a dead letter that comes straight from the queue that has
+    /// dead-lettered it. `None` if it was forwarded or moved.
     #[inline]
     pub fn dead_letter(&self) -> Option<Origin> {
         self.origin
@@ -467,7 +526,7 @@ impl<'a> Stored<'a> {
         payload.get(1).is_some_and(|flags| flags & FLAG_REPEAT != 0)
     }
 
-    /// The same message with this body, to send it to another queue.
+    /// Makes a message for another queue, with this message's fields and the given `body`.
     pub fn with_body(&self, body: &'a [Bytes]) -> Publish<'a> {
         Publish {
             format: self.format,
@@ -490,8 +549,8 @@ impl<'a> Stored<'a> {
 /// Iterates over the short strings in `bytes`. Stops at the end or at the first string that is cut
 /// off.
 pub fn short_strings(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let mut rest = bytes;
-    std::iter::from_fn(move || take_short(&mut rest, "short string").ok())
+    let mut input = bytes;
+    std::iter::from_fn(move || take_short(&mut input, "short string").ok())
 }
 
 /// Appends a string in the form that [`short_strings`] reads. A string of more than 255 bytes,
@@ -562,7 +621,8 @@ pub enum Command<'a> {
     Purge,
     /// Asks for the number of ready messages and consumers.
     Stat,
-    /// Like `Stat`, but the leader answers it, and it never reaches the log.
+    /// Asks for the number of ready messages and consumers. The leader answers this itself, so it
+    /// never reaches the log.
     Read(queue::Read),
     /// Deletes the queue if the given conditions hold. As a system command, it has no conditions.
     Delete(queue::Delete),
@@ -584,7 +644,7 @@ pub enum Command<'a> {
     /// (system command).
     NodeDown {
         /// The node whose processes have ended.
-        node: u64,
+        node: NodeId,
         /// The last incarnation that has ended.
         incarnation: u64,
     },
@@ -593,7 +653,7 @@ pub enum Command<'a> {
     /// command).
     NodeUnreachable {
         /// The node that is unreachable.
-        node: u64,
+        node: NodeId,
         /// The last incarnation of the node whose sessions count as unreachable.
         incarnation: u64,
     },
@@ -633,9 +693,9 @@ pub struct Batch<'a> {
     pub count: u32,
     /// `None` if the batch's messages must be committed before they are delivered.
     pub speculation: Option<Speculation>,
-    /// Where the commands begin in the entry's payload.
+    /// Where the commands begin in the entry's payload, in bytes.
     pub offset: usize,
-    /// The commands' bytes.
+    /// The encoded commands, without the batch's header.
     pub encoded: &'a [u8],
 }
 
@@ -643,9 +703,9 @@ impl<'a> Batch<'a> {
     /// Iterates over the commands in order. Stops after the first error.
     pub fn commands(&self) -> Commands<'a> {
         Commands {
-            rest: self.encoded,
+            unread: self.encoded,
             offset: self.offset,
-            failed: false,
+            has_failed: false,
         }
     }
 }
@@ -653,33 +713,51 @@ impl<'a> Batch<'a> {
 /// Iterates over the batches in a log entry's payload, in order. Stops after the first error.
 pub fn batches(payload: &[u8]) -> Batches<'_> {
     Batches {
-        whole: payload.len(),
-        rest: payload,
-        failed: false,
+        end_offset: payload.len(),
+        unread: payload,
+        has_failed: false,
     }
 }
 
-/// Splits concatenated batches. Ends at the first malformed one.
+/// Splits concatenated batches into one buffer for each, without copying. Ends at the first
+/// malformed one.
 pub fn split_batches(mut payload: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || {
-        let mut all = batches(&payload);
-        all.next()?.ok()?;
-        Some(payload.split_to(all.whole - all.rest.len()))
+        let first = batches(&payload).next()?.ok()?;
+        let len = first.offset + first.encoded.len();
+        Some(payload.split_to(len))
     })
+}
+
+/// Iterates over the commands of all batches in a log entry's payload. Ignores what cannot be
+/// decoded.
+fn decodable_commands(payload: &[u8]) -> impl Iterator<Item = Command<'_>> {
+    batches(payload)
+        .flatten()
+        .flat_map(|batch| batch.commands().flatten())
+}
+
+/// Where a publish payload lies in a log entry's payload, and how many messages it holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CountedPublish {
+    /// Where the publish payload starts, in bytes.
+    pub offset: u32,
+    /// The length of the publish payload, in bytes.
+    pub len: u32,
+    /// The number of messages: 1, unless the payload is a bundle.
+    pub messages: u32,
 }
 
 /// Finds all publish payloads in a log entry's payload. Returns the offset and length of each, in
 /// bytes, in order. Ignores what cannot be decoded.
 pub fn publishes(payload: &[u8]) -> impl Iterator<Item = (u32, u32)> {
-    counted_publishes(payload).map(|(offset, len, _)| (offset, len))
+    counted_publishes(payload).map(|publish| (publish.offset, publish.len))
 }
 
-/// The same with the number of messages in each.
-pub fn counted_publishes(payload: &[u8]) -> impl Iterator<Item = (u32, u32, u32)> {
-    let commands = batches(payload)
-        .flatten()
-        .flat_map(|batch| batch.commands().flatten());
-    commands.filter_map(|command| {
+/// Finds all publish payloads in a log entry's payload, in order, each with its number of messages.
+/// Ignores what cannot be decoded.
+pub fn counted_publishes(payload: &[u8]) -> impl Iterator<Item = CountedPublish> {
+    decodable_commands(payload).filter_map(|command| {
         let (offset, payload, messages) = match command {
             Command::Publish { offset, payload } => (offset, payload, 1),
             Command::Restore {
@@ -694,76 +772,88 @@ pub fn counted_publishes(payload: &[u8]) -> impl Iterator<Item = (u32, u32, u32)
             } => (offset, payload, append.messages),
             _ => return None,
         };
-        Some((offset, u32::try_from(payload.len()).ok()?, messages))
+        let len = u32::try_from(payload.len()).ok()?;
+        Some(CountedPublish {
+            offset,
+            len,
+            messages,
+        })
     })
 }
 
-/// When a stream got the messages of a log entry: at the entry's time, unless they were restored
-/// from a backup.
+/// Tells when a stream got each message of a log entry: at the entry's time, unless the message was
+/// restored from a backup.
 #[derive(Debug)]
 pub struct MessageTimes {
     entry_ms: u64,
-    /// Where the publish payload of each restored message starts, and its time; ascending.
-    restored: Vec<(u32, u64)>,
+    /// The times of the restored messages, by ascending offset.
+    restored: Vec<RestoredTime>,
+}
+
+/// The original time of a message that was restored from a backup.
+#[derive(Debug)]
+struct RestoredTime {
+    /// Where the message's publish payload starts in the entry's payload.
+    offset: u32,
+    time_ms: u64,
 }
 
 impl MessageTimes {
     /// Reads the times in the payload of a log entry whose time is `entry_ms`.
     pub fn of(payload: &[u8], entry_ms: u64) -> Self {
-        let commands = batches(payload)
-            .flatten()
-            .flat_map(|batch| batch.commands().flatten());
-        let restored = commands.filter_map(|command| {
-            let Command::Restore { offset, state, .. } = command else {
-                return None;
-            };
-            Some((offset, state.time_ms.min(entry_ms)))
-        });
-        let restored = restored.collect();
+        let mut restored = Vec::new();
+        for command in decodable_commands(payload) {
+            if let Command::Restore { offset, state, .. } = command {
+                let time_ms = state.time_ms.min(entry_ms);
+                restored.push(RestoredTime { offset, time_ms });
+            }
+        }
         Self { entry_ms, restored }
     }
 
     /// The time of the message whose publish payload starts at `offset`, in milliseconds
     /// since 1970.
     pub fn at(&self, offset: u32) -> u64 {
-        let found = self
+        match self
             .restored
-            .binary_search_by_key(&offset, |(offset, _)| *offset);
-        found.map_or(self.entry_ms, |at| self.restored[at].1)
+            .binary_search_by_key(&offset, |time| time.offset)
+        {
+            Ok(position) => self.restored[position].time_ms,
+            Err(_) => self.entry_ms,
+        }
     }
 }
 
 /// The iterator that [`batches`] returns.
 #[derive(Clone, Debug)]
 pub struct Batches<'a> {
-    whole: usize,
-    rest: &'a [u8],
-    failed: bool,
+    /// The offset in the entry's payload at which `unread` ends.
+    end_offset: usize,
+    unread: &'a [u8],
+    has_failed: bool,
 }
 
 impl<'a> Batches<'a> {
-    /// For batches that begin at `offset` of their entry's payload.
+    /// Shifts all reported offsets by `offset`, for batches that begin there in their entry's
+    /// payload.
     #[must_use]
     pub fn at(self, offset: usize) -> Self {
         Self {
-            whole: self.whole + offset,
+            end_offset: self.end_offset + offset,
             ..self
         }
     }
 
-    fn decode(&mut self) -> Result<Batch<'a>> {
-        let rest = &mut self.rest;
-        let session = SessionId {
-            node: take_u64(rest, "session")?,
-            incarnation: take_u64(rest, "session")?,
-            id: take_u64(rest, "session")?,
-        };
-        let first_seq = take_u64(rest, "sequence number")?;
-        let count = take_u32(rest, "command count")?;
-        let len = take_u32(rest, "batch length")? as usize;
-        let speculation = Speculation::decode(take_u64(rest, "speculation")?);
-        let offset = self.whole - rest.len();
-        let encoded = take(rest, len, "batch")?;
+    fn decode_next(&mut self) -> Result<Batch<'a>> {
+        let input = &mut self.unread;
+        let session = take_session(input)?;
+        let first_seq = take_u64(input, "sequence number")?;
+        let count = take_u32(input, "command count")?;
+        let len = take_u32(input, "batch length")? as usize;
+        let speculation = Speculation::decode(take_u64(input, "speculation")?);
+
+        let offset = self.end_offset - input.len();
+        let encoded = take(input, len, "batch")?;
         Ok(Batch {
             session,
             first_seq,
@@ -779,11 +869,11 @@ impl<'a> Iterator for Batches<'a> {
     type Item = Result<Batch<'a>>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.rest.is_empty() || self.failed {
+        if self.unread.is_empty() || self.has_failed {
             return None;
         }
-        let batch = self.decode();
-        self.failed = batch.is_err();
+        let batch = self.decode_next();
+        self.has_failed = batch.is_err();
         Some(batch)
     }
 }
@@ -791,144 +881,20 @@ impl<'a> Iterator for Batches<'a> {
 /// The iterator that [`Batch::commands`] returns.
 #[derive(Clone, Debug)]
 pub struct Commands<'a> {
-    rest: &'a [u8],
+    unread: &'a [u8],
+    /// The offset in the entry's payload at which `unread` begins.
     offset: usize,
-    failed: bool,
+    has_failed: bool,
 }
 
 impl<'a> Commands<'a> {
-    fn decode(&mut self) -> Result<Command<'a>> {
-        let rest = &mut self.rest;
-        let kind = take_u8(rest, "command kind")?;
-        let len = take_u32(rest, "command length")? as usize;
-        let mut payload = take(rest, len, "command")?;
+    fn decode_next(&mut self) -> Result<Command<'a>> {
+        let input = &mut self.unread;
+        let kind = take_u8(input, "command kind")?;
+        let len = take_u32(input, "command length")? as usize;
+        let payload = take(input, len, "command")?;
         self.offset += COMMAND_HEADER_LEN + len;
-        if kind == KIND_BROADCAST {
-            take_u64(&mut payload, "broadcast")?;
-        }
-        let invalid = |what| move |_| Error::Invalid(what);
-        let end = self.offset;
-        let start_of = |last: &[u8]| {
-            u32::try_from(end - last.len()).map_err(|_| Error::Invalid("entry over 4 GiB"))
-        };
-        Ok(match kind {
-            KIND_PUBLISH | KIND_BROADCAST => Command::Publish {
-                offset: start_of(payload)?,
-                payload,
-            },
-            KIND_RESTORE => {
-                let state = queue::Restore::decode(take_long(&mut payload, "restore")?)
-                    .map_err(invalid("restore"))?;
-                Command::Restore {
-                    offset: start_of(payload)?,
-                    payload,
-                    state,
-                }
-            }
-            KIND_APPEND => {
-                let append = queue::Append::decode(take_long(&mut payload, "append")?)
-                    .map_err(invalid("append"))?;
-                Command::Append {
-                    offset: start_of(payload)?,
-                    payload,
-                    append,
-                }
-            }
-            KIND_CALL => {
-                let request = take_long(&mut payload, "request")?;
-                Command::Call {
-                    offset: start_of(payload)?,
-                    payload,
-                    request,
-                }
-            }
-            KIND_SETTLE => {
-                let outcome = Outcome::decode(take_u8(&mut payload, "outcome")?)?;
-                Command::Settle {
-                    outcome,
-                    ranges: take_ranges(payload)?,
-                }
-            }
-            KIND_MODIFY => {
-                Command::Modify(queue::Modify::decode(payload).map_err(invalid("modify"))?)
-            }
-            KIND_ATTACH => {
-                Command::Attach(queue::Attach::decode(payload).map_err(invalid("attach"))?)
-            }
-            KIND_CANCEL => {
-                Command::Cancel(queue::Cancel::decode(payload).map_err(invalid("cancel"))?)
-            }
-            KIND_GET => Command::Get(queue::Get::decode(payload).map_err(invalid("get"))?),
-            KIND_ROOM => Command::Room(take_u32(&mut payload, "size")?),
-            KIND_PURGE => Command::Purge,
-            KIND_STAT => Command::Stat,
-            KIND_READ => Command::Read(queue::Read::decode(payload).map_err(invalid("read"))?),
-            KIND_DELETE => {
-                Command::Delete(queue::Delete::decode(payload).map_err(invalid("delete"))?)
-            }
-            KIND_WRITTEN => {
-                Command::Written(queue::Written::decode(payload).map_err(invalid("written"))?)
-            }
-            KIND_REPLIES_RECEIVED => Command::RepliesReceived(
-                queue::RepliesReceived::decode(payload).map_err(invalid("received"))?,
-            ),
-            KIND_GRANT => Command::Grant(queue::Grant::decode(payload).map_err(invalid("grant"))?),
-            KIND_EARLY_RECEIPTS => Command::EarlyReceipts(
-                queue::EarlyReceipts::decode(payload).map_err(invalid("receipts"))?,
-            ),
-            KIND_FENCED => {
-                Command::Fenced(queue::Fenced::decode(payload).map_err(invalid("fenced"))?)
-            }
-            KIND_MESSAGES_LOST => Command::MessagesLost(
-                queue::MessagesLost::decode(payload).map_err(invalid("loss"))?,
-            ),
-            KIND_CHANGE_BACKUP => Command::ChangeBackup(
-                queue::ChangeBackup::decode(payload).map_err(invalid("snapshot"))?,
-            ),
-            KIND_LEASE => Command::Lease(queue::Lease::decode(payload).map_err(invalid("lease"))?),
-            KIND_END_HANDOVER => Command::EndHandover,
-            KIND_TICK => Command::Tick,
-            KIND_REMOVE_DEAD_LETTERS => {
-                let exit = Exit::ALL
-                    .get(usize::from(take_u8(&mut payload, "exit")?))
-                    .ok_or(Error::Invalid("exit"))?;
-                Command::RemoveDeadLetters(*exit, take_ranges(payload)?)
-            }
-            KIND_ENTRIES_LOST => Command::EntriesLost(take_ranges(payload)?),
-            KIND_PARTS_LOST => {
-                Command::PartsLost(take_u64(&mut payload, "index")?, take_ranges(payload)?)
-            }
-            KIND_CONFIGURE => {
-                Command::Configure(queue::Configure::decode(payload).map_err(invalid("configure"))?)
-            }
-            KIND_SESSION_DOWN => {
-                let down = queue::SessionDown::decode(payload).map_err(invalid("session down"))?;
-                Command::SessionDown(SessionId {
-                    node: down.node,
-                    incarnation: down.incarnation,
-                    id: down.id,
-                })
-            }
-            KIND_NODE_DOWN => {
-                let down = queue::NodeDown::decode(payload).map_err(invalid("node down"))?;
-                Command::NodeDown {
-                    node: down.node,
-                    incarnation: down.incarnation,
-                }
-            }
-            KIND_CLOCK_LAG => {
-                Command::ClockLag(queue::ClockLag::decode(payload).map_err(invalid("clock lag"))?)
-            }
-            KIND_NODE_UNREACHABLE => {
-                let unreachable =
-                    queue::NodeUnreachable::decode(payload).map_err(invalid("node unreachable"))?;
-                Command::NodeUnreachable {
-                    node: unreachable.node,
-                    incarnation: unreachable.incarnation,
-                }
-            }
-            _ => return Err(Error::Invalid("command kind")),
-        })
+        Command::decode(kind, payload, self.offset)
     }
 }
 
@@ -936,81 +902,186 @@ impl<'a> Iterator for Commands<'a> {
     type Item = Result<Command<'a>>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.rest.is_empty() || self.failed {
+        if self.unread.is_empty() || self.has_failed {
             return None;
         }
-        let command = self.decode();
-        self.failed = command.is_err();
+        let command = self.decode_next();
+        self.has_failed = command.is_err();
         Some(command)
     }
 }
 
-fn take<'a>(rest: &mut &'a [u8], len: usize, what: &'static str) -> Result<&'a [u8]> {
-    let (taken, left) = rest.split_at_checked(len).ok_or(Error::Truncated(what))?;
-    *rest = left;
-    Ok(taken)
+impl<'a> Command<'a> {
+    /// Decodes the `payload` of a command of this `kind`, which ends at `end_offset` of its entry's
+    /// payload.
+    #[inline]
+    fn decode(kind: u8, mut payload: &'a [u8], end_offset: usize) -> Result<Self> {
+        // A publish payload is always the last part of its command.
+        let offset_of = |publish_payload: &[u8]| {
+            u32::try_from(end_offset - publish_payload.len())
+                .map_err(|_| Error::Invalid("entry over 4 GiB"))
+        };
+
+        let command = match kind {
+            KIND_PUBLISH => Self::Publish {
+                offset: offset_of(payload)?,
+                payload,
+            },
+            KIND_BROADCAST => {
+                let _number = take_u64(&mut payload, "broadcast")?;
+                Self::Publish {
+                    offset: offset_of(payload)?,
+                    payload,
+                }
+            }
+            KIND_RESTORE => {
+                let state = decode_protobuf(take_long(&mut payload, "restore")?, "restore")?;
+                Self::Restore {
+                    offset: offset_of(payload)?,
+                    payload,
+                    state,
+                }
+            }
+            KIND_APPEND => {
+                let append = decode_protobuf(take_long(&mut payload, "append")?, "append")?;
+                Self::Append {
+                    offset: offset_of(payload)?,
+                    payload,
+                    append,
+                }
+            }
+            KIND_CALL => {
+                let request = take_long(&mut payload, "request")?;
+                Self::Call {
+                    offset: offset_of(payload)?,
+                    payload,
+                    request,
+                }
+            }
+            KIND_SETTLE => {
+                let outcome = Outcome::decode(take_u8(&mut payload, "outcome")?)?;
+                let ranges = decode_ranges(payload)?;
+                Self::Settle { outcome, ranges }
+            }
+            KIND_MODIFY => Self::Modify(decode_protobuf(payload, "modify")?),
+            KIND_ATTACH => Self::Attach(decode_protobuf(payload, "attach")?),
+            KIND_CANCEL => Self::Cancel(decode_protobuf(payload, "cancel")?),
+            KIND_GET => Self::Get(decode_protobuf(payload, "get")?),
+            KIND_ROOM => Self::Room(take_u32(&mut payload, "size")?),
+            KIND_PURGE => Self::Purge,
+            KIND_STAT => Self::Stat,
+            KIND_READ => Self::Read(decode_protobuf(payload, "read")?),
+            KIND_DELETE => Self::Delete(decode_protobuf(payload, "delete")?),
+            KIND_WRITTEN => Self::Written(decode_protobuf(payload, "written")?),
+            KIND_REPLIES_RECEIVED => Self::RepliesReceived(decode_protobuf(payload, "received")?),
+            KIND_GRANT => Self::Grant(decode_protobuf(payload, "grant")?),
+            KIND_EARLY_RECEIPTS => Self::EarlyReceipts(decode_protobuf(payload, "receipts")?),
+            KIND_FENCED => Self::Fenced(decode_protobuf(payload, "fenced")?),
+            KIND_MESSAGES_LOST => Self::MessagesLost(decode_protobuf(payload, "loss")?),
+            KIND_CHANGE_BACKUP => Self::ChangeBackup(decode_protobuf(payload, "snapshot")?),
+            KIND_LEASE => Self::Lease(decode_protobuf(payload, "lease")?),
+            KIND_CONFIGURE => Self::Configure(decode_protobuf(payload, "configure")?),
+            KIND_CLOCK_LAG => Self::ClockLag(decode_protobuf(payload, "clock lag")?),
+            KIND_END_HANDOVER => Self::EndHandover,
+            KIND_TICK => Self::Tick,
+            KIND_REMOVE_DEAD_LETTERS => {
+                let exit_number = usize::from(take_u8(&mut payload, "exit")?);
+                let exit = Exit::ALL.get(exit_number).ok_or(Error::Invalid("exit"))?;
+                Self::RemoveDeadLetters(*exit, decode_ranges(payload)?)
+            }
+            KIND_ENTRIES_LOST => Self::EntriesLost(decode_ranges(payload)?),
+            KIND_PARTS_LOST => {
+                let index = take_u64(&mut payload, "index")?;
+                Self::PartsLost(index, decode_ranges(payload)?)
+            }
+            KIND_SESSION_DOWN => {
+                let queue::SessionDown {
+                    node,
+                    incarnation,
+                    id,
+                } = decode_protobuf(payload, "session down")?;
+                Self::SessionDown(SessionId {
+                    node,
+                    incarnation,
+                    id,
+                })
+            }
+            KIND_NODE_DOWN => {
+                let queue::NodeDown { node, incarnation } = decode_protobuf(payload, "node down")?;
+                Self::NodeDown { node, incarnation }
+            }
+            KIND_NODE_UNREACHABLE => {
+                let queue::NodeUnreachable { node, incarnation } =
+                    decode_protobuf(payload, "node unreachable")?;
+                Self::NodeUnreachable { node, incarnation }
+            }
+            _ => return Err(Error::Invalid("command kind")),
+        };
+        Ok(command)
+    }
 }
 
-fn take_u8(rest: &mut &[u8], what: &'static str) -> Result<u8> {
-    take(rest, 1, what).map(|mut bytes| bytes.get_u8())
+/// Decodes a protobuf message. `field` names it in the error.
+fn decode_protobuf<M: prost::Message + Default>(bytes: &[u8], field: &'static str) -> Result<M> {
+    M::decode(bytes).map_err(|_| Error::Invalid(field))
 }
 
-fn take_u32(rest: &mut &[u8], what: &'static str) -> Result<u32> {
-    take(rest, 4, what).map(|mut bytes| bytes.get_u32_le())
-}
-
-fn take_u64(rest: &mut &[u8], what: &'static str) -> Result<u64> {
-    take(rest, 8, what).map(|mut bytes| bytes.get_u64_le())
-}
-
-fn take_short<'a>(rest: &mut &'a [u8], what: &'static str) -> Result<&'a [u8]> {
-    let len = take_u8(rest, what)? as usize;
-    take(rest, len, what)
-}
-
-fn take_long<'a>(rest: &mut &'a [u8], what: &'static str) -> Result<&'a [u8]> {
-    let len = take_u32(rest, what)? as usize;
-    take(rest, len, what)
-}
-
-fn take_ranges(mut rest: &[u8]) -> Result<Vec<NumberRange>> {
-    let mut ranges = Vec::with_capacity(rest.len() / 12);
-    while !rest.is_empty() {
-        ranges.push(take_range(&mut rest)?);
+/// Decodes number ranges up to the end of `input`.
+fn decode_ranges(mut input: &[u8]) -> Result<Vec<NumberRange>> {
+    let mut ranges = Vec::with_capacity(input.len() / NumberRange::ENCODED_LEN);
+    while !input.is_empty() {
+        ranges.push(take_range(&mut input)?);
     }
     Ok(ranges)
 }
 
-fn take_range(rest: &mut &[u8]) -> Result<NumberRange> {
-    let range = NumberRange {
-        first: take_u64(rest, "range")?,
-        len: take_u32(rest, "range")?,
-    };
-    if range.len == 0 {
-        Err(Error::Invalid("empty range"))
-    } else {
-        Ok(range)
-    }
+/// Takes `len` bytes from the front of `input`. `field` names them in the error if they are
+/// missing.
+fn take<'a>(input: &mut &'a [u8], len: usize, field: &'static str) -> Result<&'a [u8]> {
+    input.split_off(..len).ok_or(Error::Truncated(field))
 }
 
-mod broadcast;
-mod chunk;
-mod events;
-mod exit;
-mod peek;
-mod span;
-mod speculation;
+fn take_u8(input: &mut &[u8], field: &'static str) -> Result<u8> {
+    take(input, 1, field).map(|mut bytes| bytes.get_u8())
+}
+
+fn take_u32(input: &mut &[u8], field: &'static str) -> Result<u32> {
+    take(input, 4, field).map(|mut bytes| bytes.get_u32_le())
+}
+
+fn take_u64(input: &mut &[u8], field: &'static str) -> Result<u64> {
+    take(input, 8, field).map(|mut bytes| bytes.get_u64_le())
+}
+
+/// Takes a byte string with a length prefix of 8 bits.
+fn take_short<'a>(input: &mut &'a [u8], field: &'static str) -> Result<&'a [u8]> {
+    let len = take_u8(input, field)? as usize;
+    take(input, len, field)
+}
+
+/// Takes a byte string with a length prefix of 32 bits.
+fn take_long<'a>(input: &mut &'a [u8], field: &'static str) -> Result<&'a [u8]> {
+    let len = take_u32(input, field)? as usize;
+    take(input, len, field)
+}
+
+fn take_session(input: &mut &[u8]) -> Result<SessionId> {
+    Ok(SessionId {
+        node: take_u64(input, "session")?,
+        incarnation: take_u64(input, "session")?,
+        id: take_u64(input, "session")?,
+    })
+}
+
+/// Takes one number range, which must not be empty.
+fn take_range(input: &mut &[u8]) -> Result<NumberRange> {
+    let first = take_u64(input, "range")?;
+    let len = take_u32(input, "range")?;
+    if len == 0 {
+        return Err(Error::Invalid("empty range"));
+    }
+    Ok(NumberRange { first, len })
+}
+
 #[cfg(test)]
 mod tests;
-mod writer;
-
-pub use self::broadcast::{Part, PayloadId, messages, parts};
-pub use self::chunk::ChunkHead;
-pub use self::events::{Delivery, Events};
-pub use self::exit::Exit;
-pub use self::peek::{
-    may_be_throttled, only_acknowledges, only_settles, peek, peek_read, reads_ready_messages,
-};
-pub use self::span::{for_intact_commands, is_in_hole};
-pub use self::speculation::Speculation;
-pub use self::writer::{BatchWriter, system};

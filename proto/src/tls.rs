@@ -12,7 +12,7 @@ pub struct Settings {
     pub cert_file: Option<PathBuf>,
     /// The certificate's private key; `None`: it is in `cert_file`.
     pub key_file: Option<PathBuf>,
-    /// Decrypts the key.
+    /// The password that decrypts the private key.
     pub key_password: Password,
     /// The trusted CA certificates. Without them, a client trusts those of the system.
     pub ca_file: Option<PathBuf>,
@@ -29,7 +29,7 @@ pub struct Settings {
     pub crl_check: CrlCheck,
     /// Files with revocation lists, in PEM or DER, and directories of such files.
     pub crl_paths: Vec<PathBuf>,
-    /// Some of [`VERSIONS`]; empty: 1.2 and 1.3.
+    /// The allowed protocol versions, named as in [`VERSIONS`]; empty: 1.2 and 1.3.
     pub versions: Vec<String>,
     /// Cipher suites by OpenSSL's or IANA's names; empty: the defaults. A version without a suite
     /// is not offered.
@@ -38,8 +38,8 @@ pub struct Settings {
     pub honor_cipher_order: bool,
     /// A listener's parameters for DHE suites; `None`: the 2048-bit group of RFC 3526.
     pub dh_file: Option<PathBuf>,
-    /// The name that a client indicates and verifies; `None`: the host. With `disable` it only
-    /// verifies the host.
+    /// The server name that a client sends (SNI) and verifies; `None`: the host that it connects
+    /// to. With the value `disable`, it sends no name and verifies the host.
     pub server_name: Option<String>,
 }
 
@@ -51,12 +51,24 @@ pub const VERSIONS: [&str; 4] = ["tlsv1", "tlsv1.1", "tlsv1.2", "tlsv1.3"];
 pub enum CrlCheck {
     /// Lists are not read.
     Off,
-    /// The other end's own certificate. It is refused if its issuer has no current list.
+    /// Only the other end's own certificate is checked. It is refused if its issuer has no current
+    /// list.
     Peer,
-    /// The same for every certificate of its chain.
+    /// Every certificate of the chain is checked, and refused if its issuer has no current list.
     Chain,
-    /// Every certificate of the chain whose issuer has a list, even an outdated one.
+    /// Every certificate of the chain is checked whose issuer has a list, even an outdated one.
     BestEffort,
+}
+
+/// A TLS parameter in the query of a URI has an invalid value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QueryError {
+    /// `depth` is not a number from 0 to 255.
+    #[error("depth is not a number in its range")]
+    Depth,
+    /// `verify` has an unknown value.
+    #[error("verify is not verify_peer or verify_none")]
+    Verify,
 }
 
 /// A password, which `Debug` does not show.
@@ -102,10 +114,13 @@ impl Settings {
         }
     }
 
-    /// These settings for a client, overridden by the query of its URI. Fails if a known key has an
-    /// invalid value.
-    pub fn with_query(mut self, query: &[(String, String)]) -> Result<Self, String> {
-        // The first value of a key counts.
+    /// Overrides a client's settings with the parameters in the query of its URI. Unknown keys are
+    /// ignored.
+    ///
+    /// # Errors
+    /// If a known key has an invalid value.
+    pub fn with_query(mut self, query: &[(String, String)]) -> Result<Self, QueryError> {
+        // In reverse, so that the first value of a repeated key wins.
         for (key, value) in query.iter().rev() {
             match (key.as_str(), value.as_str()) {
                 ("cacertfile", path) => self.ca_file = Some(path.into()),
@@ -113,14 +128,10 @@ impl Settings {
                 ("keyfile", path) => self.key_file = Some(path.into()),
                 ("password", text) => self.key_password = Password(text.into()),
                 ("server_name_indication", name) => self.server_name = Some(name.into()),
-                ("depth", text) => {
-                    self.depth = text
-                        .parse()
-                        .map_err(|_| "depth is not a number in its range")?
-                }
+                ("depth", text) => self.depth = text.parse().map_err(|_| QueryError::Depth)?,
                 ("verify", "verify_peer") => self.verify_peer = true,
                 ("verify", "verify_none") => self.verify_peer = false,
-                ("verify", _) => return Err("verify is not verify_peer or verify_none".to_owned()),
+                ("verify", _) => return Err(QueryError::Verify),
                 _ => {}
             }
         }

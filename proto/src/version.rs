@@ -15,15 +15,20 @@ pub const EVENTS: u16 = 2;
 /// Adds bundles, names and consumer groups in streams, advertised addresses, and several changes of
 /// the metadata in one.
 pub const STREAM_PROTOCOL: u16 = 2;
-/// A queue with unique keys takes a replayed message although it has another one with the same key.
+/// From this version on, a queue with unique keys takes a replayed message although it has another
+/// one with the same key.
 pub const REPLAYED_DUPLICATES: u16 = 2;
-/// A queue remembers each message that a restore has stored in it, and not only the highest number.
+/// From this version on, a queue remembers each message that a restore has stored in it, and not
+/// only the highest number.
 pub const EXACT_RESTORES: u16 = 2;
-/// A queue's log says how far its time lags behind the time that the nodes agree on.
+/// From this version on, a queue's log says how far its time lags behind the time that the nodes
+/// agree on.
 pub const CLOCK_LAG: u16 = 2;
-/// A shovel's checkpoint names two messages by which it recognizes a remote stream.
+/// From this version on, a shovel's checkpoint names two messages by which it recognizes a remote
+/// stream.
 pub const STREAM_LANDMARKS: u16 = 2;
-/// An operator can declare a queue for stored replicas whose declaration was lost.
+/// From this version on, an operator can declare a queue for stored replicas whose declaration was
+/// lost.
 pub const ADOPTION: u16 = 2;
 /// The newest version that this build supports. A new cluster begins with it.
 pub const LATEST: u16 = MESSAGE_GROUPS;

@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 
 use warren_cluster::group::salvage::Copied;
 use warren_cluster::group::{self, Event as GroupEvent};
-use warren_cluster::log::bodies::{BodyKey, Holder};
+use warren_cluster::log::bodies::BodyKey;
 use warren_cluster::log::memory::{MemoryStore, Record};
 use warren_cluster::log::scrub::Scrub;
-use warren_cluster::log::{LogEntry, LogStore as _, Write};
+use warren_cluster::log::{EntryId, LogEntry, LogStore as _, Write};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::copies::{self, Copies, Verdict};
 use warren_directory::directory::{Inbound, Replica};
@@ -120,7 +120,7 @@ impl World {
         let Some(ends) = ends else { return false };
         // Whoever holds the last body must have a copy on the first node, and the others on another
         // one.
-        let has_copy = |(group, _, index): Holder, store: &&MemoryStore| {
+        let has_copy = |EntryId { group, index, .. }: EntryId, store: &&MemoryStore| {
             let Ok(Some(state)) = store.state(group) else {
                 return false;
             };
@@ -129,11 +129,11 @@ impl World {
                     .entry(group, state.generation, index)
                     .is_ok_and(|entry| entry.is_some())
         };
-        let is_safe = |(holder, key): (Holder, BodyKey)| {
+        let is_safe = |(holder, key): (EntryId, BodyKey)| {
             !ends.contains(&key)
                 || has_copy(holder, &stores[0])
                     && stores[1..].iter().any(|store| has_copy(holder, store))
-                    && !self.has_damage(holder.0, |_| true)
+                    && !self.has_damage(holder.group, |_| true)
         };
         if !stores
             .iter()
@@ -158,8 +158,14 @@ impl World {
         let references =
             Some(store.references()).filter(|all| !all.is_empty() && store.unsynced() == 0)?;
         let (_, body) = *self.faults.pick(&references);
-        for ((group, generation, index), _) in
-            references.into_iter().filter(|(_, key)| *key == body)
+        for (
+            EntryId {
+                group,
+                generation,
+                index,
+            },
+            _,
+        ) in references.into_iter().filter(|(_, key)| *key == body)
         {
             let entry = store.entry(group, generation, index).ok()??;
             let mut others = self.nodes.values().filter(|node| node.id != id);

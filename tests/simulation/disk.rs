@@ -16,7 +16,7 @@ use warren_cluster::log::memory::MemoryStore;
 use warren_cluster::log::reader::{Read, SubmitRead};
 use warren_cluster::log::remains::Remains;
 use warren_cluster::log::writer::{Backlog, Request, Stopped, Submit};
-use warren_cluster::log::{Error, LogEntry, LogStore, ReplicaState, Write};
+use warren_cluster::log::{EntryId, Error, LogEntry, LogStore, ReplicaState, Write};
 use warren_directory::copies::{self, Copies};
 use warren_replicas::queue::bodies::find_bodies;
 
@@ -395,7 +395,9 @@ impl LogStore for Store {
         let references = self.memory.references();
         let stored = BTreeSet::from_iter(self.memory.bodies());
         let held = BTreeSet::from_iter(references.iter().map(|(_, body)| *body));
-        let is_staged = |(group, generation, _)| {
+        let is_staged = |EntryId {
+                             group, generation, ..
+                         }| {
             !self
                 .memory
                 .state(group)

@@ -25,7 +25,7 @@ use warren_admin::Admin;
 use warren_admin::copies::Verification;
 use warren_cluster::group::salvage::{self, Copied, Keeps};
 use warren_cluster::group::{DiskSpace, Event};
-use warren_cluster::log::scrub::Scrub;
+use warren_cluster::log::scrub::{Scrub, ScrubProgress};
 use warren_cluster::log::{self, Identity, LogStore, ReplicaState, Write};
 use warren_cluster::tls::Credentials;
 use warren_cluster::{GroupId, NodeId};
@@ -39,7 +39,7 @@ use warren_host::data_dir::{
 use warren_machines::metadata::{GROUP, View};
 use warren_model::name::node_id;
 use warren_replicas::queue::bodies::find_bodies;
-use warren_store::{DamagedStore, RocksStore};
+use warren_store::{DamagedStore, RocksStore, UnreadablePolicy};
 
 mod room;
 
@@ -270,7 +270,12 @@ fn copy(
     keeps: Keeps<'_>,
 ) -> Result<(RocksStore, Copied), log::Error> {
     let new = RocksStore::open(new_log, identity)?.sharing(find_bodies);
-    let copied = match DamagedStore::open(source, identity, is_ordered).map(Arc::new) {
+    let unreadable = if is_ordered {
+        UnreadablePolicy::TreatAsDamage
+    } else {
+        UnreadablePolicy::Fail
+    };
+    let copied = match DamagedStore::open(source, identity, unreadable).map(Arc::new) {
         Ok(old) => {
             new.share_files_of(&old);
             let copied = salvage::copy(
@@ -495,7 +500,7 @@ impl Keeper {
                 Ok((scrub.step(&*store, SCRUB_STEP_BYTES), scrub))
             });
             pass = match step.await? {
-                Ok((Ok(true), scrub)) => Some(scrub),
+                Ok((Ok(ScrubProgress::Unfinished), scrub)) => Some(scrub),
                 Ok((Err(error), scrub)) if let Some(group) = error.repairable_by() => {
                     self.directory
                         .deliver_always(group, Inbound::Group(Event::Damaged(error.into())));

@@ -1,9 +1,9 @@
 //! Decides when a store writes and deletes shared bodies: large parts that the entries of several
 //! groups have in common.
 //!
-//! A store keeps such a body in a record of its own, and a [`Reference`] in each entry that holds
-//! it. It joins them when it reads an entry, and only a snapshot transfers them apart. A damaged
-//! body is damage of each holder.
+//! A store keeps such a body in a record of its own, and a [`Reference`] in each entry that has it:
+//! the body's *holders*. The store joins them when it reads an entry, and only a snapshot transfers
+//! them apart. A damaged body is damage of each holder.
 //!
 //! Invariants:
 //! - After each atomic write, a body is stored if and only if an entry holds it. So no crash can
@@ -21,22 +21,20 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 pub use warren_proto::machine::BodyName;
 
 use super::remains::Remains;
-use super::{LogEntry, Write};
+use super::{EntryId, LogEntry, Write};
 use crate::GroupId;
 
-/// A shorter body stays in its entries, because reading a record of its own costs at least a block
-/// of the disk.
+/// The least length of a shared body, in bytes. A shorter one stays in its entries, because reading
+/// a record of its own costs at least a block of the disk.
 pub const BODY_LEN_MIN: usize = 4 << 10;
 
-/// Reports the *bodies* in an entry's data, ascending and without overlap: the ranges that are not
-/// needed to make sense of the rest. A body has a name if other entries may have it too.
+/// A function that passes the *bodies* in an entry's data to its callback, ascending and without
+/// overlap. Those are the ranges that are not needed to parse the rest. A body has a name if other
+/// entries may have it too.
 pub type FindBodies = fn(GroupId, &LogEntry, &mut dyn FnMut(Range<usize>, Option<BodyName>));
 
-/// An entry's group, generation and index.
-pub type Holder = (GroupId, u32, u64);
-
-/// A body's name, CRC-32 and length. The latter two keep bodies apart if a fault has given them the
-/// same name.
+/// Identifies a shared body: its name, its CRC-32 and its length. The latter two keep bodies apart
+/// if a fault has given them the same name.
 pub type BodyKey = [u8; size_of::<BodyName>() + 2 * size_of::<u32>()];
 
 /// What a stored entry has in place of a body.
@@ -44,7 +42,7 @@ pub type BodyKey = [u8; size_of::<BodyName>() + 2 * size_of::<u32>()];
 pub struct Reference {
     /// Where the body starts in the entry's whole data, in bytes.
     pub offset: u32,
-    /// The body's key.
+    /// The key under which the body is stored.
     pub key: BodyKey,
 }
 
@@ -53,7 +51,7 @@ pub struct Reference {
 pub struct Stripped {
     /// The entry, with the data around the bodies.
     pub entry: LogEntry,
-    /// The bodies, ascending.
+    /// The references to the bodies, by ascending offset.
     pub references: Vec<Reference>,
 }
 
@@ -65,133 +63,177 @@ pub enum Change {
     /// Deletes a body.
     DeleteBody(BodyKey),
     /// Records that an entry holds a body, for [`Holders::insert`] after a restart.
-    PutHolder(Holder, BodyKey),
-    /// Deletes that record.
-    DeleteHolder(Holder, BodyKey),
+    PutHolder(EntryId, BodyKey),
+    /// Deletes the record that an entry holds a body.
+    DeleteHolder(EntryId, BodyKey),
 }
 
-/// What a store must write atomically with a list of writes.
+/// What a store must write atomically with a list of writes, so that their bodies are shared.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// The references of each entry of a [`Write::Append`], in the order of the writes.
     pub references: Vec<Vec<Reference>>,
-    /// To be carried out in order.
+    /// The changes to the records of bodies and holders, to be carried out in order.
     pub changes: Vec<Change>,
 }
 
-/// Which of a store's entries hold which bodies. Takes about 30 bytes for each reference, and 100
-/// for each body.
+/// Tracks which of a store's entries hold which bodies. This takes about 30 bytes for each
+/// reference, and 100 for each body.
 #[derive(Debug, Default)]
 pub struct Holders {
-    /// By group and generation. None is empty.
-    logs: BTreeMap<(GroupId, u32), Held>,
-    /// The number of each stored body's holders.
-    counts: BTreeMap<Arc<BodyKey>, usize>,
+    /// The references in each log, by its group and generation. Logs without any are left out.
+    logs: BTreeMap<(GroupId, u32), LogReferences>,
+    /// The number of each body's holders. It is 0 only while a plan is being made.
+    holder_counts: BTreeMap<Arc<BodyKey>, usize>,
 }
 
-/// One log's holders.
+/// The references to shared bodies in the entries of one log.
 #[derive(Debug, Default)]
-struct Held {
-    /// Their indexes, each with a body.
-    bodies: BTreeSet<(u64, Arc<BodyKey>)>,
-    /// The sum of those bodies' lengths.
-    bytes: u64,
+struct LogReferences {
+    /// Each reference: the index of its entry, and the key of its body.
+    references: BTreeSet<(u64, Arc<BodyKey>)>,
+    /// The sum of the lengths of the bodies, once for each reference.
+    body_bytes: u64,
+}
+
+/// Makes the [`Plan`] for one list of writes, and updates the [`Holders`] accordingly.
+struct Planner<'a, HasBody> {
+    holders: &'a mut Holders,
+    /// Tells whether the store had a body intact before these writes.
+    has_body: HasBody,
+    /// The bodies that these writes have brought so far. Each is put at most once.
+    offered_bodies: BTreeSet<BodyKey>,
+    plan: Plan,
 }
 
 impl Holders {
-    /// Adds a holder. Returns whether it is new.
-    pub fn insert(&mut self, (group, generation, index): Holder, key: BodyKey) -> bool {
-        let count = self.counts.entry(Arc::new(key));
-        let held = self.logs.entry((group, generation)).or_default();
-        let is_new = held.bodies.insert((index, count.key().clone()));
-        held.bytes += if is_new { body_len(&key) as u64 } else { 0 };
-        *count.or_default() += usize::from(is_new);
+    /// Records that the entry `holder` refers to the body `key`. As with a set's `insert`, returns
+    /// whether that is new.
+    pub fn insert(&mut self, holder: EntryId, key: BodyKey) -> bool {
+        let count_entry = self.holder_counts.entry(Arc::new(key));
+        // All references to a body share one allocation of its key.
+        let shared_key = count_entry.key().clone();
+        let holder_count = count_entry.or_default();
+
+        let log = self
+            .logs
+            .entry((holder.group, holder.generation))
+            .or_default();
+        let is_new = log.references.insert((holder.index, shared_key));
+        if is_new {
+            log.body_bytes += body_len(&key) as u64;
+            *holder_count += 1;
+        }
         is_new
     }
 
-    /// See [`super::LogStore::shared_bytes`].
+    /// The size of the shared bodies in a generation's entries, in bytes. A body counts once for
+    /// each entry that holds it.
     pub fn shared_bytes(&self, group: GroupId, generation: u32) -> u64 {
         self.logs
             .get(&(group, generation))
-            .map_or(0, |held| held.bytes)
+            .map_or(0, |log| log.body_bytes)
     }
 
-    /// Takes note of `writes`. Without `find`, new entries stay whole. `has_body` is
-    /// [`super::LogStore::has_body`].
+    /// Updates the holders for `writes`, and returns the changes that the store must write with
+    /// them.
+    ///
+    /// Without `find`, new entries stay whole. `has_body` tells whether the store has a body
+    /// intact.
     pub fn plan(
         &mut self,
         writes: &[Write],
         find: Option<FindBodies>,
         has_body: impl Fn(&BodyKey) -> bool,
     ) -> Plan {
-        let mut plan = Plan::default();
-        let mut supplied = BTreeSet::new();
-        let mut supply = |key: BodyKey, (data, holes), is_held: bool, changes: &mut Vec<Change>| {
-            if supplied.insert(key) && !(is_held && has_body(&key)) {
-                changes.extend(is_held.then_some(Change::DeleteBody(key)));
-                changes.push(Change::PutBody(key, data, holes));
-            }
+        let mut planner = Planner {
+            holders: self,
+            has_body,
+            offered_bodies: BTreeSet::new(),
+            plan: Plan::default(),
         };
         for write in writes {
-            self.release_removed(write, &mut plan.changes);
-            let changes = &mut plan.changes;
-            match write {
-                Write::Append {
-                    group,
-                    generation,
-                    entries,
-                    ..
-                } => {
-                    for entry in entries {
-                        let holder = (*group, *generation, entry.index);
-                        let references =
-                            find.map_or_else(Vec::new, |find| references(*group, entry, find));
-                        for reference @ &Reference { key, .. } in &references {
-                            let body = (entry.data.slice(reference.range()), Vec::new());
-                            supply(key, body, self.counts.contains_key(&key), changes);
-                            changes.extend(
-                                self.insert(holder, key)
-                                    .then_some(Change::PutHolder(holder, key)),
-                            );
-                        }
-                        plan.references.push(references);
-                    }
-                }
-                Write::AppendStripped {
-                    group,
-                    generation,
-                    stripped,
-                } => {
-                    let holder = (*group, *generation, stripped.entry.index);
-                    for &Reference { key, .. } in &stripped.references {
-                        changes.extend(
-                            self.insert(holder, key)
-                                .then_some(Change::PutHolder(holder, key)),
-                        );
-                    }
-                }
-                Write::Body {
-                    key, data, holes, ..
-                } if self.counts.contains_key(key) => {
-                    supply(*key, (data.clone(), holes.clone()), true, changes)
-                }
-                _ => {}
-            }
+            planner.release_removed_entries(write);
+            planner.add_entries_and_bodies(write, find);
         }
         // Bodies are freed last, because a later write of the list may have held them again.
-        for at in 0..plan.changes.len() {
-            if let Change::DeleteHolder(_, key) = plan.changes[at]
-                && self.counts.get(&key) == Some(&0)
-            {
-                self.counts.remove(&key);
-                plan.changes.push(Change::DeleteBody(key));
+        planner.delete_unreferenced_bodies();
+        planner.plan
+    }
+}
+
+impl<HasBody: Fn(&BodyKey) -> bool> Planner<'_, HasBody> {
+    /// Plans the holders and the bodies that `write` adds.
+    fn add_entries_and_bodies(&mut self, write: &Write, find: Option<FindBodies>) {
+        match write {
+            Write::Append {
+                group,
+                generation,
+                entries,
+                ..
+            } => {
+                for entry in entries {
+                    let references = match find {
+                        Some(find) => find_references(*group, entry, find),
+                        None => Vec::new(),
+                    };
+                    let holder = EntryId::new(*group, *generation, entry.index);
+                    for reference in &references {
+                        self.offer_body(reference.key, entry.data.slice(reference.range()), &[]);
+                        self.add_holder(holder, reference.key);
+                    }
+                    self.plan.references.push(references);
+                }
             }
+            Write::AppendStripped {
+                group,
+                generation,
+                stripped,
+            } => {
+                let holder = EntryId::new(*group, *generation, stripped.entry.index);
+                for reference in &stripped.references {
+                    self.add_holder(holder, reference.key);
+                }
+            }
+            // Nothing would ever delete a body without a holder.
+            Write::Body {
+                key, data, holes, ..
+            } if self.holders.holder_counts.contains_key(key) => {
+                self.offer_body(*key, data.clone(), holes);
+            }
+            _ => {}
         }
-        plan
     }
 
-    /// Forgets the holders that `write` removes or replaces.
-    fn release_removed(&mut self, write: &Write, changes: &mut Vec<Change>) {
+    /// Plans to store a body, unless the store has it intact or an earlier write has brought it.
+    fn offer_body(&mut self, key: BodyKey, data: Bytes, holes: &[Range<usize>]) {
+        let is_first_offer = self.offered_bodies.insert(key);
+        if !is_first_offer {
+            return;
+        }
+
+        let may_be_stored = self.holders.holder_counts.contains_key(&key);
+        if may_be_stored {
+            if (self.has_body)(&key) {
+                return;
+            }
+            // The body is missing or damaged, and no record may be put while it exists.
+            self.plan.changes.push(Change::DeleteBody(key));
+        }
+        self.plan
+            .changes
+            .push(Change::PutBody(key, data, holes.to_vec()));
+    }
+
+    fn add_holder(&mut self, holder: EntryId, key: BodyKey) {
+        let is_new = self.holders.insert(holder, key);
+        if is_new {
+            self.plan.changes.push(Change::PutHolder(holder, key));
+        }
+    }
+
+    /// Deletes the holders among the entries that `write` removes or replaces.
+    fn release_removed_entries(&mut self, write: &Write) {
         match write {
             Write::Append {
                 group,
@@ -200,11 +242,8 @@ impl Holders {
                 stored_last,
             } => {
                 if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
-                    self.release(
-                        (*group, *generation),
-                        first.index..=last.index.max(*stored_last),
-                        changes,
-                    );
+                    let last_replaced = last.index.max(*stored_last);
+                    self.release_entries(*group, *generation, first.index..=last_replaced);
                 }
             }
             Write::Remove {
@@ -213,16 +252,17 @@ impl Holders {
                 ranges,
             } => {
                 for range in ranges.iter().filter(|range| !range.is_empty()) {
-                    self.release((*group, *generation), range.start..=range.end - 1, changes);
+                    self.release_entries(*group, *generation, range.start..=range.end - 1);
                 }
             }
             Write::DropGeneration { group, generation } => {
-                self.release((*group, *generation), 0..=u64::MAX, changes)
+                self.release_entries(*group, *generation, 0..=u64::MAX);
             }
             Write::DropGroup { group } => {
-                while let Some((&log, _)) = self.logs.range((*group, 0)..=(*group, u32::MAX)).next()
-                {
-                    self.release(log, 0..=u64::MAX, changes);
+                let logs = self.holders.logs.range((*group, 0)..=(*group, u32::MAX));
+                let generations: Vec<u32> = logs.map(|(&(_, generation), _)| generation).collect();
+                for generation in generations {
+                    self.release_entries(*group, generation, 0..=u64::MAX);
                 }
             }
             Write::AppendStripped { .. }
@@ -234,47 +274,72 @@ impl Holders {
         }
     }
 
-    fn release(
-        &mut self,
-        log: (GroupId, u32),
-        indexes: RangeInclusive<u64>,
-        changes: &mut Vec<Change>,
-    ) {
-        let Some(held) = self.logs.get_mut(&log) else {
+    /// Deletes the holders among the entries at `indexes`. Their bodies stay, even without a
+    /// holder.
+    fn release_entries(&mut self, group: GroupId, generation: u32, indexes: RangeInclusive<u64>) {
+        let Holders {
+            logs,
+            holder_counts,
+        } = &mut *self.holders;
+        let Some(log) = logs.get_mut(&(group, generation)) else {
             return;
         };
-        let start = (*indexes.start(), Arc::new([0; size_of::<BodyKey>()]));
-        let is_released = |(index, _): &&(u64, _)| indexes.contains(index);
-        while let Some((index, key)) = held
-            .bodies
-            .range(&start..)
-            .next()
-            .filter(is_released)
-            .cloned()
+
+        let lowest_reference = (*indexes.start(), Arc::new([0; size_of::<BodyKey>()]));
+        while let Some((index, key)) = log.references.range(&lowest_reference..).next().cloned()
+            && indexes.contains(&index)
         {
-            *self
-                .counts
+            let holder_count = holder_counts
                 .get_mut(&key)
-                .expect("a body with a holder is counted") -= 1;
-            changes.push(Change::DeleteHolder((log.0, log.1, index), *key));
-            held.bytes -= body_len(&key) as u64;
-            held.bodies.remove(&(index, key));
+                .expect("a body with a holder is counted");
+            assert!(
+                *holder_count > 0,
+                "a body's count includes each of its holders"
+            );
+            *holder_count -= 1;
+
+            let holder = EntryId::new(group, generation, index);
+            self.plan.changes.push(Change::DeleteHolder(holder, *key));
+            log.body_bytes -= body_len(&key) as u64;
+            log.references.remove(&(index, key));
         }
-        if held.bodies.is_empty() {
-            self.logs.remove(&log);
+
+        if log.references.is_empty() {
+            assert_eq!(
+                log.body_bytes, 0,
+                "a log without references shares no bytes"
+            );
+            logs.remove(&(group, generation));
+        }
+    }
+
+    /// Deletes each body whose last holder the plan deletes.
+    fn delete_unreferenced_bodies(&mut self) {
+        let changes = &mut self.plan.changes;
+        let holder_counts = &mut self.holders.holder_counts;
+        // By position, because the loop adds to the list.
+        for position in 0..changes.len() {
+            if let Change::DeleteHolder(_, key) = changes[position]
+                && holder_counts.get(&key) == Some(&0)
+            {
+                holder_counts.remove(&key);
+                changes.push(Change::DeleteBody(key));
+            }
         }
     }
 }
 
 impl Reference {
-    /// The body's place in the entry's whole data.
+    /// The bytes that the body takes in the entry's whole data.
     pub fn range(&self) -> Range<usize> {
-        self.offset as usize..self.offset as usize + body_len(&self.key)
+        let start = self.offset as usize;
+        start..start + body_len(&self.key)
     }
 
-    /// Whether `body` has the checksum and the length that the key says.
+    /// Whether this reference names `body`, which then has the checksum and the length in the key.
     pub fn names(&self, body: &[u8]) -> bool {
-        key(&self.key[..size_of::<BodyName>()], body) == self.key
+        let name = &self.key[..size_of::<BodyName>()];
+        body_key(name, body) == self.key
     }
 }
 
@@ -299,78 +364,89 @@ impl Stripped {
         self.entry.data.len() + size_of_val(&self.references[..])
     }
 
-    /// Puts the bodies back. `read` appends a body to its second argument, or nothing if it is
-    /// missing or corrupt: zeros then take its place, as a hole. `None` if the references do not
-    /// fit the data.
+    /// Puts the shared bodies back into the entry. `None` if the references do not fit its data.
+    ///
+    /// `read_body` appends a body to its second argument, or nothing if the body is missing or
+    /// corrupt. Zeros then take its place, and become a hole of the result.
+    ///
+    /// # Errors
+    /// The first error of `read_body`.
     pub fn join<E>(
         self,
-        mut read: impl FnMut(&BodyKey, &mut Vec<u8>) -> Result<(), E>,
+        mut read_body: impl FnMut(&BodyKey, &mut Vec<u8>) -> Result<(), E>,
     ) -> Result<Option<Remains>, E> {
         let Self { entry, references } = self;
-        if references.is_empty() {
-            return Ok(Some(Remains {
-                entry,
-                holes: Vec::new(),
-            }));
-        }
-        let mut rest = &entry.data[..];
         let mut holes = Vec::new();
-        let mut data = Vec::with_capacity(rest.len() + shared_len(&references));
+        if references.is_empty() {
+            return Ok(Some(Remains { entry, holes }));
+        }
+
+        let mut uncopied = &entry.data[..];
+        let mut data = Vec::with_capacity(uncopied.len() + shared_len(&references));
         for reference in references {
             let body = reference.range();
-            let Some(before) = body
-                .start
-                .checked_sub(data.len())
-                .and_then(|len| rest.split_off(..len))
-            else {
+            let Some(gap_len) = body.start.checked_sub(data.len()) else {
                 return Ok(None);
             };
-            data.put_slice(before);
-            read(&reference.key, &mut data)?;
+            let Some(before_body) = uncopied.split_off(..gap_len) else {
+                return Ok(None);
+            };
+            data.put_slice(before_body);
+
+            read_body(&reference.key, &mut data)?;
             if data.len() != body.end {
                 data.resize(body.end, 0);
                 holes.push(body);
             }
         }
-        data.put_slice(rest);
-        Ok(Some(Remains {
-            entry: LogEntry {
-                data: data.into(),
-                ..entry
-            },
-            holes,
-        }))
+        data.put_slice(uncopied);
+
+        let entry = LogEntry {
+            data: data.into(),
+            ..entry
+        };
+        Ok(Some(Remains { entry, holes }))
     }
 }
 
-fn key(name: &[u8], body: &[u8]) -> BodyKey {
+/// Builds the key of the body with this name and these bytes.
+fn body_key(name: &[u8], body: &[u8]) -> BodyKey {
     let mut key = [0; size_of::<BodyKey>()];
-    let mut rest = &mut key[..];
-    rest.put_slice(name);
-    rest.put_u32(crc32fast::hash(body));
-    rest.put_u32(body.len() as u32);
+    let mut out = &mut key[..];
+    out.put_slice(name);
+    out.put_u32(crc32fast::hash(body));
+    out.put_u32(body.len() as u32);
     key
 }
 
+/// The length of the body with this key, with which the key ends.
 fn body_len(key: &BodyKey) -> usize {
-    (&key[key.len() - size_of::<u32>()..]).get_u32() as usize
+    let mut len_field = &key[key.len() - size_of::<u32>()..];
+    len_field.get_u32() as usize
 }
 
-fn references(group: GroupId, entry: &LogEntry, find: FindBodies) -> Vec<Reference> {
+/// Makes a reference for each body of `entry` that has a name and is long enough to be shared.
+fn find_references(group: GroupId, entry: &LogEntry, find: FindBodies) -> Vec<Reference> {
     let mut references = Vec::new();
-    if (BODY_LEN_MIN..=u32::MAX as usize).contains(&entry.data.len()) {
-        find(group, entry, &mut |range, name| {
-            let name = name.filter(|_| range.len() >= BODY_LEN_MIN);
-            references.extend(name.map(|name| Reference {
-                offset: range.start as u32,
-                key: key(&name, &entry.data[range]),
-            }));
-        });
+    // A reference has only 32 bits for its offset.
+    if entry.data.len() < BODY_LEN_MIN || entry.data.len() > u32::MAX as usize {
+        return references;
     }
+
+    find(group, entry, &mut |range, name| {
+        if let Some(name) = name
+            && range.len() >= BODY_LEN_MIN
+        {
+            references.push(Reference {
+                offset: range.start as u32,
+                key: body_key(&name, &entry.data[range]),
+            });
+        }
+    });
     references
 }
 
-/// The length of the bodies together, in bytes.
+/// The total length of the bodies that `references` refer to, in bytes.
 pub fn shared_len(references: &[Reference]) -> usize {
     references
         .iter()
@@ -378,14 +454,19 @@ pub fn shared_len(references: &[Reference]) -> usize {
         .sum()
 }
 
-/// The pieces of an entry's `data` before, between and after its bodies.
+/// Cuts the shared bodies out of an entry's `data`, and returns the pieces before, between and
+/// after them.
+///
+/// # Panics
+/// If the `references` overlap, or reach beyond `data`.
 pub fn strip<'a>(data: &'a [u8], references: &[Reference]) -> Vec<&'a [u8]> {
-    let mut start = 0;
-    let bodies = references
-        .iter()
-        .map(Reference::range)
-        .chain(std::iter::once(data.len()..data.len()));
-    bodies
-        .map(|body| &data[std::mem::replace(&mut start, body.end)..body.start])
-        .collect()
+    let mut pieces = Vec::with_capacity(references.len() + 1);
+    let mut piece_start = 0;
+    for reference in references {
+        let body = reference.range();
+        pieces.push(&data[piece_start..body.start]);
+        piece_start = body.end;
+    }
+    pieces.push(&data[piece_start..]);
+    pieces
 }

@@ -5,29 +5,32 @@
 //! one read at a time.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
+use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::{Error, LogEntry, LogStore};
 use crate::GroupId;
 use crate::metrics::METRICS;
 
-/// A read takes no further entry after this time, which is what a sync may take too. So on a slow
-/// disk, neither its first entry nor another group waits for much that is only read ahead.
+/// A read fetches no further entry after this time, which is also what a sync may take. So on a
+/// slow disk, read-ahead delays neither the read's first entry nor other groups for long.
 const READ_TIME_MAX: Duration = Duration::from_millis(10);
 /// A read ends at a gap of this many removed entries. Looking them up costs about as much as
 /// starting another read.
 const GAP_MAX: u64 = 64;
 
-/// A request for one entry, and for some of those after it.
+/// A request to read one entry, and to read ahead some of those after it.
 #[derive(Clone, Debug)]
 pub struct Read {
     /// The group whose log is read.
     pub group: GroupId,
     pub(crate) generation: u32,
+    /// The first index is the one that is needed. The others may be read ahead.
     pub(crate) indexes: Range<u64>,
     pub(crate) entries_max: usize,
-    /// The entry that reaches this size is the last one.
+    /// The read ends with the entry that brings the total size to this many bytes.
     pub(crate) bytes_max: usize,
     /// The entries, ascending, or the error of the first index. Only the replica that has made the
     /// request shares this, so no later one can get an outdated result.
@@ -35,88 +38,124 @@ pub struct Read {
 }
 
 impl Read {
-    /// Reads the first entry, and further ones while `has_time` says so. The group must then get
-    /// `Event::Fetched`.
-    pub fn perform(&self, store: &dyn LogStore, mut has_time: impl FnMut() -> bool) {
-        self.result.get_or_init(|| {
-            let entry = |index| store.entry(self.group, self.generation, index);
-            let mut last = self.indexes.start;
-            let mut entries = Vec::from_iter(entry(last)?);
-            let mut bytes = entries.first().map_or(0, |first| first.data.len());
-            for index in self.indexes.clone().skip(1) {
-                let is_full = entries.len() >= self.entries_max || bytes >= self.bytes_max;
-                if is_full || index - last > GAP_MAX || !has_time() {
-                    break;
-                }
-                // Whoever needs a damaged entry gets the error from a read that begins with it.
-                let Ok(found) = entry(index) else { break };
-                if let Some(found) = found {
-                    last = index;
-                    bytes += found.data.len();
-                    entries.push(found);
-                }
+    /// Reads the first entry, and further ones while `has_time` says so, and stores the result in
+    /// the request. The caller must then send the group `Event::Fetched`.
+    pub fn perform(&self, store: &dyn LogStore, has_time: impl FnMut() -> bool) {
+        self.result
+            .get_or_init(|| self.read_entries(store, has_time));
+    }
+
+    fn read_entries(
+        &self,
+        store: &dyn LogStore,
+        mut has_time: impl FnMut() -> bool,
+    ) -> Result<Vec<LogEntry>, Error> {
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        let mut last_found = self.indexes.start;
+        if let Some(first) = store.entry(self.group, self.generation, self.indexes.start)? {
+            bytes = first.data.len();
+            entries.push(first);
+        }
+
+        for index in self.indexes.clone().skip(1) {
+            let is_full = entries.len() >= self.entries_max || bytes >= self.bytes_max;
+            let is_gap_too_wide = index - last_found > GAP_MAX;
+            if is_full || is_gap_too_wide || !has_time() {
+                break;
             }
-            Ok(entries)
-        });
+
+            match store.entry(self.group, self.generation, index) {
+                Ok(Some(entry)) => {
+                    last_found = index;
+                    bytes += entry.data.len();
+                    entries.push(entry);
+                }
+                Ok(None) => {}
+                // Whoever needs a damaged entry gets the error from a read that begins with it.
+                Err(_) => break,
+            }
+        }
+        Ok(entries)
     }
 }
 
-/// Takes reads, and performs each of them later.
+/// Takes reads, and performs each of them later. Implemented by [`Reader`], and by its stand-in in
+/// simulations.
 pub trait SubmitRead: Send + Sync + 'static {
     /// Queues a read; never waits for the disk.
     fn submit_read(&self, read: Read);
 }
 
-/// Is told of each read that was performed.
+/// A listener that is notified when a [`Read`] has its result.
 pub trait Fetched: Send + Sync + 'static {
-    /// Called on a reader thread; must not block, and must not lose the notification.
+    /// Reports that the read of `group` was performed. This is called on a reader thread; it must
+    /// not block, and must not lose the notification.
     fn fetched(&self, group: GroupId);
 }
 
 /// The handle of the reader threads. They end when it is dropped.
-pub struct Reader(mpsc::Sender<(Read, Instant)>);
+pub struct Reader {
+    reads_tx: mpsc::Sender<QueuedRead>,
+}
+
+struct QueuedRead {
+    read: Read,
+    submitted_at: Instant,
+}
 
 impl Reader {
-    /// Starts the threads. They do not keep the store open.
+    /// Starts this many reader `threads`. They do not keep the store open.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if a thread cannot be spawned.
     pub fn start(
         store: Arc<dyn LogStore>,
         threads: usize,
         listener: Arc<dyn Fetched>,
     ) -> Result<Self, Error> {
-        let (reads_tx, reads_rx) = mpsc::channel::<(Read, Instant)>();
+        let (reads_tx, reads_rx) = mpsc::channel();
         let reads_rx = Arc::new(Mutex::new(reads_rx));
         for _ in 0..threads {
             let store = Arc::downgrade(&store);
             let reads_rx = reads_rx.clone();
             let listener = listener.clone();
-            let next = move || {
-                reads_rx
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .recv()
-            };
-            let run = move || {
-                while let Ok((read, submitted)) = next()
-                    && let Some(store) = store.upgrade()
-                {
-                    let began = Instant::now();
-                    read.perform(&*store, || began.elapsed() < READ_TIME_MAX);
-                    METRICS.read.observe(submitted.elapsed());
-                    listener.fetched(read.group);
-                }
-            };
-            let spawned = std::thread::Builder::new()
+            std::thread::Builder::new()
                 .name("log-reader".into())
-                .spawn(run);
-            spawned.map_err(|error| Error::Io(format!("no thread for the log reader: {error}")))?;
+                .spawn(move || serve_reads(&reads_rx, &store, &*listener))
+                .map_err(|error| Error::Io(format!("no thread for the log reader: {error}")))?;
         }
-        Ok(Self(reads_tx))
+        Ok(Self { reads_tx })
     }
 }
 
 impl SubmitRead for Reader {
     fn submit_read(&self, read: Read) {
+        let submitted_at = Instant::now();
         // Fails only if the store was closed, and then the node is shutting down.
-        let _ = self.0.send((read, Instant::now()));
+        let _ = self.reads_tx.send(QueuedRead { read, submitted_at });
+    }
+}
+
+/// The loop of a reader thread. It ends when the [`Reader`] is dropped or the store is closed.
+fn serve_reads(
+    reads_rx: &Mutex<mpsc::Receiver<QueuedRead>>,
+    store: &Weak<dyn LogStore>,
+    listener: &dyn Fetched,
+) {
+    loop {
+        // The lock ends with this statement, so that other threads take reads meanwhile.
+        let received = reads_rx.lock().recv();
+        let Ok(QueuedRead { read, submitted_at }) = received else {
+            return;
+        };
+        let Some(store) = store.upgrade() else {
+            return;
+        };
+
+        let started = Instant::now();
+        read.perform(&*store, || started.elapsed() < READ_TIME_MAX);
+        METRICS.read.observe(submitted_at.elapsed());
+        listener.fetched(read.group);
     }
 }

@@ -17,33 +17,36 @@ use super::LogEntry;
 use super::bodies::FindBodies;
 use crate::GroupId;
 
-/// A damaged entry.
+/// A damaged entry, and which parts of it cannot be trusted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remains {
-    /// The entry, with its whole length.
+    /// The entry. Its data has the original length, with arbitrary bytes in the holes.
     pub entry: LogEntry,
-    /// The ranges of its data that may be wrong. After [`Remains::restore`], only the bodies in
-    /// them.
+    /// The ranges of the entry's data that may be wrong. [`Remains::restore`] shrinks them to the
+    /// bodies that they hit.
     pub holes: Vec<Range<usize>>,
 }
 
-/// The outline of an entry, for which the bytes of its bodies do not matter. Without `find`, all
-/// its data is one body.
+/// Encodes the outline of an entry: its data without the bodies that `find` reports, but with their
+/// lengths. Without `find`, all its data counts as one body.
 pub fn outline(group: GroupId, entry: &LogEntry, find: Option<FindBodies>) -> Vec<u8> {
     let mut outline = Vec::new();
-    let mut done = 0;
-    let len = entry.data.len();
-    let mut add = |body: Range<usize>, _| {
-        encode_varint((body.start - done) as u64, &mut outline);
-        outline.extend_from_slice(&entry.data[done..body.start]);
+    let mut previous_end = 0;
+    let mut add_body = |body: Range<usize>, _name| {
+        let before_body = &entry.data[previous_end..body.start];
+        encode_varint(before_body.len() as u64, &mut outline);
+        outline.extend_from_slice(before_body);
         encode_varint(body.len() as u64, &mut outline);
-        done = body.end;
+        previous_end = body.end;
     };
+
+    let len = entry.data.len();
     match find {
-        Some(find) => find(group, entry, &mut add),
-        None => add(0..len, None),
+        Some(find) => find(group, entry, &mut add_body),
+        None => add_body(0..len, None),
     }
-    add(len..len, None);
+    // An empty body at the end adds what follows the last real one.
+    add_body(len..len, None);
     outline
 }
 
@@ -58,47 +61,70 @@ impl Remains {
     pub fn restore(mut self, mut outline: &[u8]) -> Option<Self> {
         let mut data = self.entry.data.to_vec();
         let mut bodies = Vec::new();
-        let mut done = 0_usize;
+        let mut offset = 0_usize;
         while !outline.is_empty() {
-            let len = decode_varint(&mut outline).ok()? as usize;
-            data.get_mut(done..)?
-                .get_mut(..len)?
-                .copy_from_slice(outline.split_off(..len)?);
-            let start = done + len;
-            done = start.checked_add(decode_varint(&mut outline).ok()? as usize)?;
-            bodies.extend((start < done).then_some(start..done));
+            let before_body_len = decode_varint(&mut outline).ok()? as usize;
+            let before_body = outline.split_off(..before_body_len)?;
+            let body_len = decode_varint(&mut outline).ok()? as usize;
+
+            let body_start = offset.checked_add(before_body_len)?;
+            let body_end = body_start.checked_add(body_len)?;
+            data.get_mut(offset..body_start)?
+                .copy_from_slice(before_body);
+            if body_len > 0 {
+                bodies.push(body_start..body_end);
+            }
+            offset = body_end;
         }
-        let shrunk = self.holes.iter().filter_map(|hole| {
-            let hit = &bodies[bodies.partition_point(|body| body.end <= hole.start)..];
-            let hit = &hit[..hit.partition_point(|body| body.start < hole.end)];
-            Some(hit.first()?.start.max(hole.start)..hit.last()?.end.min(hole.end))
-        });
-        self.holes = shrunk.collect();
+        if offset != data.len() {
+            return None;
+        }
+
         self.entry.data = data.into();
-        (done == self.entry.data.len()).then_some(self)
+        self.holes = self
+            .holes
+            .iter()
+            .filter_map(|hole| shrink_to_bodies(hole, &bodies))
+            .collect();
+        Some(self)
     }
 
-    /// Fills the holes from another copy of the same entry, as far as that is intact.
+    /// Fills the holes from another copy of the same entry, as far as that is intact. A copy with
+    /// another length is ignored.
     pub fn merge(mut self, other: Self) -> Self {
         let len = self.entry.data.len();
-        if other.entry.data.len() == len {
-            let mut data = self.entry.data.to_vec();
-            let mut holes = Vec::new();
-            for hole in self
-                .holes
-                .iter()
-                .map(|hole| hole.start.min(len)..hole.end.min(len))
-            {
-                data[hole.clone()].copy_from_slice(&other.entry.data[hole.clone()]);
-                let overlaps = other
-                    .holes
-                    .iter()
-                    .map(|theirs| hole.start.max(theirs.start)..hole.end.min(theirs.end));
-                holes.extend(overlaps.filter(|overlap| !overlap.is_empty()));
-            }
-            self.entry.data = data.into();
-            self.holes = holes;
+        if other.entry.data.len() != len {
+            return self;
         }
+
+        let mut data = self.entry.data.to_vec();
+        let mut common_holes = Vec::new();
+        for hole in &self.holes {
+            let hole = hole.start.min(len)..hole.end.min(len);
+            data[hole.clone()].copy_from_slice(&other.entry.data[hole.clone()]);
+
+            for other_hole in &other.holes {
+                let overlap = hole.start.max(other_hole.start)..hole.end.min(other_hole.end);
+                if !overlap.is_empty() {
+                    common_holes.push(overlap);
+                }
+            }
+        }
+        self.entry.data = data.into();
+        self.holes = common_holes;
         self
     }
+}
+
+/// The part of `hole` from the first to the last of the ascending `bodies` that it overlaps; `None`
+/// if it overlaps none.
+fn shrink_to_bodies(hole: &Range<usize>, bodies: &[Range<usize>]) -> Option<Range<usize>> {
+    let bodies_before = bodies.partition_point(|body| body.end <= hole.start);
+    let later_bodies = &bodies[bodies_before..];
+    let overlap_count = later_bodies.partition_point(|body| body.start < hole.end);
+    let overlapping = &later_bodies[..overlap_count];
+
+    let start = overlapping.first()?.start.max(hole.start);
+    let end = overlapping.last()?.end.min(hole.end);
+    Some(start..end)
 }

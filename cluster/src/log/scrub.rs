@@ -9,27 +9,42 @@ use std::ops::Range;
 use super::{Error, LogStore};
 use crate::GroupId;
 
-/// What one read counts as at least: a block of the disk.
+/// Each read counts as at least this many bytes: a block of the disk.
 const READ_BYTES_MIN: usize = 4 << 10;
 
-/// One pass over a store.
+/// One pass over a store, which reads every record in order to find damage.
 #[derive(Debug)]
 pub struct Scrub {
+    /// The groups that are not finished. The first one is being read.
     groups: VecDeque<GroupId>,
     /// What is left to read of the first group; `None` until its state has been read.
-    unread: Option<Unread>,
+    unread: Option<UnreadRecords>,
 }
 
+/// How far a [`Scrub`] is after a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScrubProgress {
+    /// More records are left for another step.
+    Unfinished,
+    /// The pass has read the whole store.
+    Finished,
+}
+
+/// The records of one replica that a pass has not read yet.
 #[derive(Debug)]
-struct Unread {
+struct UnreadRecords {
     generation: u32,
     snapshot_index: u64,
+    /// The numbers of the snapshot's chunks, which are read before the entries.
     chunks: Range<u32>,
     entries: Range<u64>,
 }
 
 impl Scrub {
     /// Begins a pass over the groups that the store has now.
+    ///
+    /// # Errors
+    /// If the store cannot list its groups.
     pub fn new(store: &dyn LogStore) -> Result<Self, Error> {
         let groups = store.groups()?.into();
         Ok(Self {
@@ -38,36 +53,46 @@ impl Scrub {
         })
     }
 
-    /// Reads about `bytes_max` bytes. Returns whether more is left. After an error, the next step
-    /// goes on behind it.
-    pub fn step(&mut self, store: &dyn LogStore, bytes_max: usize) -> Result<bool, Error> {
+    /// Reads the next records, about `bytes_max` bytes of them.
+    ///
+    /// # Errors
+    /// The error of the first record that cannot be read. The next step goes on behind that record.
+    pub fn step(&mut self, store: &dyn LogStore, bytes_max: usize) -> Result<ScrubProgress, Error> {
         let mut bytes = 0;
-        while bytes < bytes_max
-            && let Some(&group) = self.groups.front()
-        {
-            let read = self
-                .read(store, group, bytes_max - bytes)
-                .inspect_err(|error| self.skip(error));
-            bytes += read?.max(READ_BYTES_MIN);
+        while let Some(&group) = self.groups.front() {
+            if bytes >= bytes_max {
+                return Ok(ScrubProgress::Unfinished);
+            }
+            match self.read_next(store, group, bytes_max - bytes) {
+                Ok(read_bytes) => bytes += read_bytes.max(READ_BYTES_MIN),
+                Err(error) => {
+                    self.skip_after(&error);
+                    return Err(error);
+                }
+            }
         }
-        Ok(!self.groups.is_empty())
+        Ok(ScrubProgress::Finished)
     }
 
-    fn skip(&mut self, error: &Error) {
+    /// Skips what has caused `error`: the entry that it names, or else the rest of the snapshot, or
+    /// else the rest of the group.
+    fn skip_after(&mut self, error: &Error) {
         match (&mut self.unread, error) {
             (Some(unread), Error::Corrupt { index, .. } | Error::Unreadable { index, .. }) => {
                 unread.entries.start = unread.entries.start.max(*index) + 1;
             }
             (Some(unread), _) if !unread.chunks.is_empty() => unread.chunks = 0..0,
-            _ => {
-                self.unread = None;
-                self.groups.pop_front();
-            }
+            _ => self.finish_group(),
         }
     }
 
-    /// Reads the group's next records, and returns their size.
-    fn read(
+    fn finish_group(&mut self) {
+        self.unread = None;
+        self.groups.pop_front();
+    }
+
+    /// Reads the group's state, its next chunk or its next entries, and returns their size.
+    fn read_next(
         &mut self,
         store: &dyn LogStore,
         group: GroupId,
@@ -76,7 +101,7 @@ impl Scrub {
         let Some(unread) = &mut self.unread else {
             let state = store.state(group)?.unwrap_or_default();
             let last_index = store.last_index(group, state.generation)?.unwrap_or(0);
-            self.unread = Some(Unread {
+            self.unread = Some(UnreadRecords {
                 generation: state.generation,
                 snapshot_index: state.snapshot_index,
                 chunks: 0..state.snapshot_chunks,
@@ -84,6 +109,7 @@ impl Scrub {
             });
             return Ok(0);
         };
+
         if !unread.chunks.is_empty() {
             let chunk = store.snapshot_chunk(
                 group,
@@ -94,13 +120,11 @@ impl Scrub {
             unread.chunks.start += 1;
             return Ok(chunk.map_or(0, |chunk| chunk.len()));
         }
+
         let entries = store.entries(group, unread.generation, unread.entries.clone(), bytes_max)?;
         match entries.last() {
             Some(last) => unread.entries.start = last.index + 1,
-            None => {
-                self.unread = None;
-                self.groups.pop_front();
-            }
+            None => self.finish_group(),
         }
         Ok(entries.iter().map(|entry| entry.data.len()).sum())
     }
@@ -140,9 +164,11 @@ mod tests {
                 true,
             )?;
         }
-        corrupt.into_iter().for_each(|record| store.corrupt(record));
+        if let Some(record) = corrupt {
+            store.corrupt(record);
+        }
         let mut scrub = Scrub::new(&store)?;
-        while scrub.step(&store, 50)? {}
+        while scrub.step(&store, 50)? == ScrubProgress::Unfinished {}
         Ok(())
     }
 

@@ -16,9 +16,11 @@
 //! requests.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 pub use self::sharing::Backlog;
 use self::sizing::BatchSize;
@@ -32,10 +34,10 @@ mod sharing;
 mod sizing;
 
 /// A write that takes longer than this is logged.
-const SLOW: Duration = Duration::from_secs(1);
-/// More bytes than this are worth a sync of their own, and do not wait for the end of their
-/// sender's turn.
-const TURN_BYTES_MAX: usize = 32 << 10;
+const SLOW_WRITE: Duration = Duration::from_secs(1);
+/// Up to this many queued bytes, the writer is only woken at the end of the submitting thread's
+/// turn. More are worth a sync of their own.
+const DEFERRED_BYTES_MAX: usize = 32 << 10;
 /// How often the writer checks whether a congested store has recovered.
 const CONGESTION_POLL: Duration = Duration::from_millis(2);
 /// The longest time that the writer delays requests for a congested store. A store that has failed
@@ -56,8 +58,10 @@ pub struct Request {
 impl Request {
     /// The request's group; `None` if it has neither writes nor a callback.
     fn group(&self) -> Option<GroupId> {
-        let told = self.done.as_ref().map(|done| done.group);
-        told.or_else(|| self.writes.first().map(Write::group))
+        match &self.done {
+            Some(done) => Some(done.group),
+            None => self.writes.first().map(Write::group),
+        }
     }
 }
 
@@ -74,8 +78,9 @@ pub struct Done {
 
 /// A listener that is notified when a request is persisted.
 pub trait Persisted: Send + Sync {
-    /// Called once per request, in the order of submission within a group. Runs on the writer's
-    /// thread: must not wait.
+    /// Reports that the request with this `number` is persisted. This is called once per request,
+    /// in the order of submission within a group. It runs on the writer's thread, and must not
+    /// wait.
     fn persisted(&self, group: GroupId, number: u64);
 }
 
@@ -88,6 +93,9 @@ pub struct Stopped;
 /// and by its stand-in in simulations.
 pub trait Submit: Send + Sync {
     /// Queues a request; never waits for the disk.
+    ///
+    /// # Errors
+    /// [`Stopped`] if the writer was stopped or has failed.
     fn submit(&self, request: Request) -> Result<(), Stopped>;
 }
 
@@ -98,7 +106,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Starts the thread. `on_fatal` is called on it, at most once.
+    /// Starts the writer's thread. If a write fails, `on_fatal` is called once, on that thread.
     ///
     /// # Errors
     /// [`Error::Io`] if the thread cannot be spawned.
@@ -110,12 +118,10 @@ impl Writer {
         // the caller's.
         let on_fatal: Box<dyn FnOnce(Error) + Send> = Box::new(on_fatal);
         let shared = Arc::new(Shared::default());
+        let thread_shared = shared.clone();
         let thread = std::thread::Builder::new()
             .name("log-writer".into())
-            .spawn({
-                let shared = shared.clone();
-                move || run(&shared, &*store, on_fatal)
-            })
+            .spawn(move || run(&thread_shared, &*store, on_fatal))
             .map_err(|error| Error::Io(format!("no thread for the log writer: {error}")))?;
         Ok(Self {
             shared,
@@ -126,25 +132,33 @@ impl Writer {
     /// Queues a request; never waits for the disk.
     ///
     /// The queue has no bound of its own: each group bounds its uncommitted entries.
+    ///
+    /// # Errors
+    /// [`Stopped`] if the writer was stopped or has failed.
     pub fn submit(&self, request: Request) -> Result<(), Stopped> {
-        let mut queue = self.shared.lock();
-        if queue.stopped {
+        let mut queue = self.shared.queue.lock();
+        if queue.is_stopped {
             return Err(Stopped);
         }
         queue.backlog.push(request);
         METRICS.waiting_bytes.set(queue.backlog.bytes() as i64);
-        // A sync that begins at the end of this thread's turn has all the requests of that.
-        if !(queue.asleep && queue.backlog.bytes() <= TURN_BYTES_MAX && inline::defer(&self.shared))
-        {
-            self.shared.wake(queue);
+
+        // If the writer is only woken at the end of this thread's turn, one sync carries all the
+        // requests of that turn.
+        if queue.is_writer_asleep && queue.backlog.bytes() <= DEFERRED_BYTES_MAX {
+            let is_deferred = inline::defer(&self.shared);
+            if is_deferred {
+                return Ok(());
+            }
         }
+        self.shared.wake_writer(queue);
         Ok(())
     }
 
-    /// The times of the writes since the last call, and the age of the running one. Never waits for
-    /// the disk.
+    /// Returns the times of the writes since the last call, and the age of the running one. Never
+    /// waits for the disk.
     pub fn take_sample(&self) -> Sample {
-        let sample = self.shared.times().take_sample(uptime_ms());
+        let sample = self.shared.write_times.lock().take_sample(uptime_ms());
         METRICS
             .write_age_seconds
             .set(sample.running_ms.unwrap_or(0) as f64 / 1_000.0);
@@ -154,13 +168,9 @@ impl Writer {
     /// Stops accepting requests, persists and reports the queued ones, and joins the thread. Must
     /// not be called from a [`Persisted`] or from `on_fatal`.
     pub fn stop(&self) {
-        self.shared.lock().stopped = true;
-        self.shared.wake.notify_one();
-        let thread = self
-            .thread
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        self.shared.queue.lock().is_stopped = true;
+        self.shared.wakeup.notify_one();
+        let thread = self.thread.lock().take();
         if let Some(thread) = thread
             && thread.join().is_err()
         {
@@ -181,115 +191,168 @@ impl Drop for Writer {
     }
 }
 
+/// The state that the writer's thread shares with the threads that submit requests.
 #[derive(Default)]
 struct Shared {
-    queue: Mutex<Queue>,
-    wake: Condvar,
-    times: Mutex<WriteTimes>,
+    queue: Mutex<RequestQueue>,
+    /// The writer's thread waits on this while it has nothing to write.
+    wakeup: Condvar,
+    write_times: Mutex<WriteTimes>,
 }
 
 #[derive(Default)]
-struct Queue {
+struct RequestQueue {
     backlog: Backlog,
-    asleep: bool,
-    stopped: bool,
+    /// Whether the writer's thread waits, and nobody has woken it yet.
+    is_writer_asleep: bool,
+    /// Whether new requests are refused.
+    is_stopped: bool,
+}
+
+/// What the writer's thread finds when it stops waiting.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PendingWork {
+    /// The writer is stopped, and no request is left.
+    Finished,
+    /// So few bytes are queued that no group would be held back for a congested store.
+    Light,
+    /// So many bytes are queued that a group may have to be held back for a congested store.
+    Heavy,
+}
+
+/// The requests that are written together, merged into one list of writes.
+#[derive(Default)]
+struct WriteBatch {
+    writes: Vec<Write>,
+    callbacks: Vec<Done>,
+    /// Whether any of the requests asks for a sync.
+    sync: bool,
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn times(&self) -> MutexGuard<'_, WriteTimes> {
-        self.times.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Waking the thread costs a system call, so this only does it if the thread is asleep.
-    fn wake(&self, mut queue: MutexGuard<'_, Queue>) {
-        if std::mem::take(&mut queue.asleep) {
+    /// Unlocks the queue, and wakes the writer's thread if it is asleep. The check saves a system
+    /// call while the writer is busy.
+    fn wake_writer(&self, mut queue: MutexGuard<'_, RequestQueue>) {
+        if queue.is_writer_asleep {
+            queue.is_writer_asleep = false;
             drop(queue);
-            self.wake.notify_one();
+            self.wakeup.notify_one();
         }
     }
 }
 
+/// The job that [`Writer::submit`] defers: it wakes the writer's thread.
 impl Job for Shared {
     fn run(self: Arc<Self>, _: Thread) {
-        self.wake(self.lock());
+        self.wake_writer(self.queue.lock());
     }
 }
 
+impl WriteBatch {
+    fn from_requests(requests: Vec<Request>) -> Self {
+        let mut batch = Self::default();
+        for request in requests {
+            batch.writes.extend(request.writes);
+            if let Some(done) = request.done {
+                batch.callbacks.push(done);
+            }
+            if request.sync {
+                batch.sync = true;
+            }
+        }
+        batch
+    }
+
+    /// Tells each request's listener that it is persisted.
+    fn report_persisted(&self) {
+        for done in &self.callbacks {
+            done.listener.persisted(done.group, done.number);
+        }
+    }
+}
+
+/// The body of the writer's thread. After a failed write or a panic, it refuses further requests
+/// and calls `on_fatal`.
 fn run(shared: &Shared, store: &dyn LogStore, on_fatal: Box<dyn FnOnce(Error) + Send>) {
-    let end = catch_unwind(AssertUnwindSafe(|| write_all(shared, store)));
-    let error = match end {
+    let outcome = catch_unwind(AssertUnwindSafe(|| write_until_stopped(shared, store)));
+    let error = match outcome {
         Ok(Ok(())) => return,
         Ok(Err(error)) => error,
-        Err(_) => Error::Io("the log writer panicked".into()),
+        Err(_panic) => Error::Io("the log writer panicked".into()),
     };
+
     let abandoned = {
-        let mut queue = shared.lock();
-        queue.stopped = true;
+        let mut queue = shared.queue.lock();
+        queue.is_stopped = true;
         std::mem::take(&mut queue.backlog)
     };
-    tracing::error!(%error, bytes = abandoned.bytes(), "the log writer failed; waiting requests are abandoned");
+    tracing::error!(
+        %error,
+        bytes = abandoned.bytes(),
+        "the log writer failed; waiting requests are abandoned"
+    );
     on_fatal(error);
 }
 
-fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
-    let mut size = BatchSize::new(store.batch_bytes_max());
-    let mut admitted_all = Instant::now();
-    while let Some(may_be_held_back) = wait_for_requests(shared) {
-        let started = Instant::now();
-        // Asking the store takes a lock, and is of no use while no group could be held back.
-        let is_congested =
-            may_be_held_back && started - admitted_all < HOLD_BACK_MAX && store.is_congested();
-        let mut writes = Vec::new();
-        let mut done = Vec::new();
-        let mut sync = false;
-        for request in next_batch(shared, size.bytes_max(), is_congested) {
-            writes.extend(request.writes);
-            done.extend(request.done);
-            sync |= request.sync;
+/// Writes and reports one batch after the other, until the writer is stopped or a write fails.
+fn write_until_stopped(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
+    let mut batch_size = BatchSize::new(store.batch_bytes_max());
+    let mut last_uncongested = Instant::now();
+    loop {
+        let work = wait_for_requests(shared);
+        if work == PendingWork::Finished {
+            return Ok(());
         }
-        if sync || !writes.is_empty() {
-            let bytes: usize = writes.iter().map(Write::len).sum();
-            shared.times().begin(bytes, uptime_ms());
-            store.write(&writes, sync)?;
-            shared.times().end(sync, uptime_ms());
 
-            let took = started.elapsed();
-            if took > SLOW {
-                let ms = took.as_millis() as u64;
-                tracing::warn!(ms, bytes, "the disk is slow: a write to the log took long");
-            }
-            if sync {
-                METRICS.sync.observe(took);
-                METRICS.batch_bytes.observe(bytes as f64);
-            }
-            if sync && !is_congested {
-                size.synced(bytes, took);
+        let started = Instant::now();
+        let may_hold_back =
+            work == PendingWork::Heavy && started - last_uncongested < HOLD_BACK_MAX;
+        // Asking the store takes a lock, and is of no use while no group could be held back.
+        let is_congested = may_hold_back && store.is_congested();
+        let requests = take_requests(shared, batch_size.bytes_max(), is_congested);
+        let batch = WriteBatch::from_requests(requests);
+
+        if batch.sync || !batch.writes.is_empty() {
+            let bytes: usize = batch.writes.iter().map(Write::len).sum();
+            shared.write_times.lock().begin(bytes, uptime_ms());
+            store.write(&batch.writes, batch.sync)?;
+            shared.write_times.lock().end(batch.sync, uptime_ms());
+
+            let duration = started.elapsed();
+            observe_write(&batch, bytes, duration);
+            if batch.sync && !is_congested {
+                batch_size.record_sync(bytes, duration);
             }
         }
-        let report = || {
-            done.iter()
-                .for_each(|done| done.listener.persisted(done.group, done.number))
-        };
-        // Jobs would delay the next batch.
-        let is_idle = shared.lock().backlog.is_empty();
+
+        // The listeners' inline jobs would delay the next batch, so they only run if there is none.
+        let is_idle = shared.queue.lock().backlog.is_empty();
         if is_idle {
-            inline::turn(Thread::Io, report)
+            inline::turn(Thread::Io, || batch.report_persisted());
         } else {
-            report()
+            batch.report_persisted();
         }
+
         if is_congested {
             METRICS
                 .stall_seconds
                 .inc_by(started.elapsed().as_secs_f64());
         } else {
-            admitted_all = Instant::now();
+            last_uncongested = Instant::now();
         }
     }
-    Ok(())
+}
+
+/// Records a completed write in the metrics, and logs it if it was slow.
+fn observe_write(batch: &WriteBatch, bytes: usize, duration: Duration) {
+    if duration > SLOW_WRITE {
+        let ms = duration.as_millis() as u64;
+        tracing::warn!(ms, bytes, "the disk is slow: a write to the log took long");
+    }
+    if batch.sync {
+        METRICS.sync.observe(duration);
+        METRICS.batch_bytes.observe(bytes as f64);
+    }
 }
 
 /// The clock of the [`WriteTimes`]: the milliseconds since it was first read.
@@ -298,35 +361,36 @@ fn uptime_ms() -> u64 {
     FIRST.elapsed().as_millis() as u64
 }
 
-/// Waits until requests are queued, and returns [`Backlog::may_be_held_back`]. `None` once the
-/// writer is stopped and its queue is empty.
-fn wait_for_requests(shared: &Shared) -> Option<bool> {
-    let mut queue = shared.lock();
+/// Waits until requests are queued, or the writer is stopped.
+fn wait_for_requests(shared: &Shared) -> PendingWork {
+    let mut queue = shared.queue.lock();
     while queue.backlog.is_empty() {
-        if queue.stopped {
-            return None;
+        if queue.is_stopped {
+            return PendingWork::Finished;
         }
-        queue.asleep = true;
-        queue = shared
-            .wake
-            .wait(queue)
-            .unwrap_or_else(PoisonError::into_inner);
+        queue.is_writer_asleep = true;
+        shared.wakeup.wait(&mut queue);
     }
-    queue.asleep = false;
-    Some(queue.backlog.may_be_held_back())
+    queue.is_writer_asleep = false;
+
+    if queue.backlog.may_be_held_back() {
+        PendingWork::Heavy
+    } else {
+        PendingWork::Light
+    }
 }
 
 /// Takes the requests of the next batch. If all are held back, waits for another one or for
 /// [`CONGESTION_POLL`], and returns none.
-fn next_batch(shared: &Shared, bytes_max: usize, is_congested: bool) -> Vec<Request> {
-    let mut queue = shared.lock();
-    let batch = queue.backlog.take(bytes_max, is_congested);
+fn take_requests(shared: &Shared, bytes_max: usize, is_congested: bool) -> Vec<Request> {
+    let mut queue = shared.queue.lock();
+    let requests = queue.backlog.take(bytes_max, is_congested);
     METRICS.waiting_bytes.set(queue.backlog.bytes() as i64);
-    if batch.is_empty() {
-        queue.asleep = true;
-        drop(shared.wake.wait_timeout(queue, CONGESTION_POLL));
+    if requests.is_empty() {
+        queue.is_writer_asleep = true;
+        shared.wakeup.wait_for(&mut queue, CONGESTION_POLL);
     }
-    batch
+    requests
 }
 
 #[cfg(test)]

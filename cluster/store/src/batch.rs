@@ -1,4 +1,7 @@
-//! Turns a list of writes into one commit.
+//! Turns a list of writes into one commit, and decides which entries go to a blob file.
+//!
+//! Invariant: a key of an entry, a body or a holder is never put while it exists. Such keys are
+//! removed with RocksDB's single delete, which cancels only one put.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -8,22 +11,23 @@ use std::sync::Weak;
 
 use prost::Message as _;
 use warren_cluster::GroupId;
-use warren_cluster::log::bodies::{self, Change, Plan, Reference};
-use warren_cluster::log::remains::outline;
-use warren_cluster::log::{LogEntry, LogStore as _, REMOVED_SINGLY_MAX, Write};
+use warren_cluster::log::bodies::{self, Change, Plan, Reference, Stripped};
+use warren_cluster::log::remains::{Remains, outline};
+use warren_cluster::log::{LogEntry, LogStore as _, REMOVED_SINGLY_MAX, ReplicaState, Write};
 
+use super::blob_index::BlobKey;
 use super::disk::Commit;
-use super::files::Place;
-use super::places::Key;
-use super::{DamagedStore, RocksStore, keys, lock};
+use super::files::BlobLocation;
+use super::{DamagedStore, RocksStore, keys};
 
-/// A shorter entry stays in RocksDB, where its place would take a good part of its length.
-const BLOB_LEN_MIN: usize = 512;
-/// So do all entries of a write in which the longer ones have less than a block of the disk
-/// together. RocksDB's compactions rewrite them, but such writes add little.
-const BLOBS_LEN_MIN: usize = bodies::BODY_LEN_MIN;
+/// An entry with fewer bytes than this stays in RocksDB, because its location would take a good
+/// part of its length.
+const LARGE_ENTRY_LEN_MIN: usize = 512;
+/// A write uses the blob file for its large entries only if they have this many bytes together: a
+/// block of the disk. Otherwise RocksDB's compactions rewrite them, but such writes add little.
+const BLOB_WRITE_LEN_MIN: usize = bodies::BODY_LEN_MIN;
 
-/// The entries that a batch removes. The upkeep thread is notified only after the write, or it
+/// The tombstones that a batch writes. The upkeep thread is notified only after the write, or it
 /// could compact before the tombstones exist.
 #[derive(Default)]
 pub(super) struct Removals {
@@ -32,333 +36,416 @@ pub(super) struct Removals {
     pub(super) ranges: Vec<Range<Vec<u8>>>,
 }
 
-/// The store that is being copied into this one: see [`RocksStore::share_files_of`].
+/// The damaged store that is being copied into this one: see [`RocksStore::share_files_of`].
 #[derive(Default)]
-pub(super) struct Source {
+pub(super) struct RebuildSource {
     pub(super) store: Weak<DamagedStore>,
-    /// The number that each of its files has here.
+    /// For each of its blob files that this store has linked: the file's number here, by its number
+    /// there.
     links: BTreeMap<u32, u32>,
 }
 
-impl Source {
+impl RebuildSource {
     pub(super) fn has_links(&self) -> bool {
         !self.links.is_empty()
     }
 }
 
-/// One list of writes on its way into a commit.
-pub(super) struct Batch<'a, 'b> {
-    pub(super) store: &'a RocksStore,
-    pub(super) commit: &'a mut Commit<'b>,
-    pub(super) removals: &'a mut Removals,
+/// Fills a commit with one list of writes.
+struct BatchBuilder<'a, 'b> {
+    store: &'a RocksStore,
+    commit: &'a mut Commit<'b>,
+    /// Whether the large entries of these writes go to the blob file.
+    uses_blob_file: bool,
+    removals: Removals,
 }
 
-impl Batch<'_, '_> {
-    pub(super) fn fill(&mut self, writes: &[Write]) -> io::Result<()> {
-        let store = self.store;
-        let plan = lock(&store.holders).plan(writes, store.find_bodies, |key| store.has_body(key));
-        plan.changes
-            .iter()
-            .try_for_each(|change| self.change(change))?;
-        let uses_file = uses_file(writes, &plan);
-        let mut references = plan.references.iter();
-        for write in writes {
-            match write {
-                Write::Append {
-                    group,
-                    generation,
-                    entries,
-                    stored_last,
-                } => {
-                    let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
-                        continue;
-                    };
-                    // A single delete cancels only one put, so a key must be deleted before it is
-                    // written again.
-                    self.remove(
-                        *group,
-                        *generation,
-                        first.index..stored_last.saturating_add(1),
-                    );
-                    self.release(*group, *generation..=*generation, first.index..=last.index);
-                    for ((entry, index), references) in
-                        entries.iter().zip(first.index..).zip(&mut references)
-                    {
-                        assert_eq!(
-                            entry.index, index,
-                            "entries of group {group} ascend without gaps"
-                        );
-                        let pieces = bodies::strip(&entry.data, references);
-                        let outline = || outline(*group, entry, store.find_bodies);
-                        let key = keys::entry(*group, *generation, index);
-                        self.put_entry(
-                            key,
-                            entry,
-                            references,
-                            &pieces,
-                            uses_file.then_some(&outline),
-                        )?;
-                    }
-                }
-                Write::AppendStripped {
-                    group,
-                    generation,
-                    stripped,
-                } => {
-                    let (entry, key) = (
-                        &stripped.entry,
-                        keys::entry(*group, *generation, stripped.entry.index),
-                    );
-                    let outline = || {
-                        let Ok(with_zeros) = stripped.clone().join(|_, _| Ok::<_, Infallible>(()));
-                        with_zeros.map_or_else(Vec::new, |whole| {
-                            outline(*group, &whole.entry, store.find_bodies)
-                        })
-                    };
-                    self.put_entry(
-                        key,
-                        entry,
-                        &stripped.references,
-                        &[&entry.data],
-                        uses_file.then_some(&outline),
-                    )?;
-                }
-                Write::Remains {
-                    group,
-                    generation,
-                    remains,
-                } => {
-                    let entry = &remains.entry;
-                    let header = keys::entry_header(&remains.entry, &[]);
-                    let spare =
-                        [header.clone(), outline(*group, entry, store.find_bodies)].concat();
-                    let holes = Vec::from_iter(
-                        remains
-                            .holes
-                            .iter()
-                            .map(|hole| header.len() + hole.start..header.len() + hole.end),
-                    );
-                    let key = Key::Entry(keys::entry(*group, *generation, entry.index));
-                    self.commit
-                        .put_in_file(key, &[&header, &entry.data], &spare, &holes)?;
-                }
-                Write::Body { .. } => {}
-                Write::State { group, state } => {
-                    // No other node can tell how this one has voted, so the state goes into two
-                    // files.
-                    let key = keys::state(*group);
-                    let state = state.encode_to_vec();
-                    self.commit.batch.put_cf(
-                        store.replicas(),
-                        key,
-                        keys::encode_record(&key, &[&state]),
-                    );
-                    self.put_inline(&keys::copy(&key), &[&state]);
-                }
-                Write::Remove {
-                    group,
-                    generation,
-                    ranges,
-                } => {
-                    ranges
-                        .iter()
-                        .for_each(|range| self.remove(*group, *generation, range.clone()));
-                }
-                Write::SnapshotChunk {
-                    group,
-                    generation,
-                    snapshot_index,
-                    number,
-                    data,
-                } => {
-                    let key = keys::chunk(*group, *generation, *snapshot_index, *number);
-                    self.commit.batch.put_cf(
-                        store.replicas(),
-                        &key,
-                        keys::encode_record(&key, &[data]),
-                    );
-                }
-                Write::RemoveSnapshot {
-                    group,
-                    generation,
-                    snapshot_index,
-                } => {
-                    self.remove_chunks(keys::snapshot_chunks(*group, *generation, *snapshot_index));
-                }
-                Write::DropGeneration { group, generation } => {
-                    self.release(*group, *generation..=*generation, 0..=u64::MAX);
-                    self.remove_all(keys::generation_entries(*group, *generation));
-                    self.remove_chunks(keys::generation_chunks(*group, *generation));
-                }
-                Write::DropGroup { group } => {
-                    self.release(*group, 0..=u32::MAX, 0..=u64::MAX);
-                    self.remove_all(keys::group_entries(*group));
-                    self.remove_chunks(keys::group_chunks(*group));
-                    self.commit
-                        .batch
-                        .delete_cf(store.replicas(), keys::state(*group));
-                    self.commit
-                        .batch
-                        .delete_cf(store.entries(), keys::copy(&keys::state(*group)));
+/// Puts `writes` into `commit`, with the changes of shared bodies that they cause.
+pub(super) fn fill(
+    store: &RocksStore,
+    commit: &mut Commit<'_>,
+    writes: &[Write],
+) -> io::Result<Removals> {
+    let plan = store
+        .holders
+        .lock()
+        .plan(writes, store.find_bodies, |key| store.has_body(key));
+    let mut builder = BatchBuilder {
+        store,
+        commit,
+        uses_blob_file: large_entries_len(writes, &plan) >= BLOB_WRITE_LEN_MIN,
+        removals: Removals::default(),
+    };
+
+    for change in &plan.changes {
+        builder.add_body_change(change)?;
+    }
+
+    let mut references = plan.references.iter();
+    for write in writes {
+        builder.add_write(write, &mut references)?;
+    }
+    assert!(
+        references.next().is_none(),
+        "the plan has references only for appended entries"
+    );
+    Ok(builder.removals)
+}
+
+/// The total length of the large entries in `writes`, without their shared bodies.
+fn large_entries_len(writes: &[Write], plan: &Plan) -> usize {
+    let len_if_large = |len: usize| if len >= LARGE_ENTRY_LEN_MIN { len } else { 0 };
+
+    let mut references = plan.references.iter();
+    let mut total = 0;
+    for write in writes {
+        match write {
+            Write::Append { entries, .. } => {
+                for (entry, references) in entries.iter().zip(&mut references) {
+                    total += len_if_large(entry.data.len() - bodies::shared_len(references));
                 }
             }
+            Write::AppendStripped { stripped, .. } => {
+                total += len_if_large(stripped.entry.data.len());
+            }
+            _ => {}
+        }
+    }
+    total
+}
+
+impl BatchBuilder<'_, '_> {
+    /// Adds one write. Takes one item from `references` for each entry that it appends.
+    fn add_write<'r>(
+        &mut self,
+        write: &Write,
+        references: &mut impl Iterator<Item = &'r Vec<Reference>>,
+    ) -> io::Result<()> {
+        match *write {
+            Write::Append {
+                group,
+                generation,
+                ref entries,
+                stored_last,
+            } => {
+                self.append(group, generation, entries, stored_last, references)?;
+            }
+            Write::AppendStripped {
+                group,
+                generation,
+                ref stripped,
+            } => {
+                self.append_stripped(group, generation, stripped)?;
+            }
+            Write::Remains {
+                group,
+                generation,
+                ref remains,
+            } => {
+                self.put_remains(group, generation, remains)?;
+            }
+            // The plan has turned this write into a change.
+            Write::Body { .. } => {}
+            Write::State { group, ref state } => self.put_state(group, state),
+            Write::Remove {
+                group,
+                generation,
+                ref ranges,
+            } => {
+                for range in ranges {
+                    self.remove_entries(group, generation, range.clone());
+                }
+            }
+            Write::SnapshotChunk {
+                group,
+                generation,
+                snapshot_index,
+                number,
+                ref data,
+            } => {
+                let key = keys::chunk(group, generation, snapshot_index, number);
+                self.put_in_replicas_family(&key, &[data]);
+            }
+            Write::RemoveSnapshot {
+                group,
+                generation,
+                snapshot_index,
+            } => {
+                self.delete_chunk_range(keys::snapshot_chunks(group, generation, snapshot_index));
+            }
+            Write::DropGeneration { group, generation } => self.drop_generation(group, generation),
+            Write::DropGroup { group } => self.drop_group(group),
         }
         Ok(())
     }
 
-    fn change(&mut self, change: &Change) -> io::Result<()> {
+    /// Puts or deletes a shared body, or the record that an entry holds it.
+    fn add_body_change(&mut self, change: &Change) -> io::Result<()> {
         match change {
             Change::PutBody(key, body, holes) if holes.is_empty() => {
-                self.put_large(Key::Body(Box::new(*key)), &[body], Some(Vec::new))?;
+                let key = BlobKey::body(key);
+                match self.link_from_source(&key, &[body]) {
+                    Some(location) => self.commit.put_location(key, location),
+                    None => self.commit.put_in_blob_file(key, &[body], &[], &[])?,
+                }
             }
             Change::PutBody(key, body, holes) => {
                 self.commit
-                    .put_in_file(Key::Body(Box::new(*key)), &[body], &[], holes)?;
-                self.store
-                    .disk
-                    .places()
-                    .note_damage(Key::Body(Box::new(*key)));
+                    .put_in_blob_file(BlobKey::body(key), &[body], &[], holes)?;
+                self.store.disk.blob_index().note_damage(BlobKey::body(key));
             }
-            Change::PutHolder(holder, key) => self.put_inline(&keys::holder(*holder, key), &[]),
+            Change::PutHolder(holder, key) => {
+                self.put_in_entries_family(&keys::holder(*holder, key), &[]);
+            }
             Change::DeleteBody(key) => {
-                let key = Key::Body(Box::new(*key));
-                self.commit.release(&key, &key);
-                self.delete(&key.encode());
+                let key = BlobKey::body(key);
+                self.commit.forget_locations(&key, &key);
+                self.single_delete(&key.encode());
             }
-            Change::DeleteHolder(holder, key) => self.delete(&keys::holder(*holder, key)),
+            Change::DeleteHolder(holder, key) => self.single_delete(&keys::holder(*holder, key)),
         }
         Ok(())
     }
 
-    /// `pieces` is the entry's data without the bodies in `references`. Without `outline`, it is
-    /// not put into a blob file.
+    /// Stores `entries` in place of all stored ones from their first index up to `stored_last`.
+    fn append<'r>(
+        &mut self,
+        group: GroupId,
+        generation: u32,
+        entries: &[LogEntry],
+        stored_last: u64,
+        references: &mut impl Iterator<Item = &'r Vec<Reference>>,
+    ) -> io::Result<()> {
+        let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
+            return Ok(());
+        };
+
+        // A single delete cancels only one put, so a key must be deleted before it is written
+        // again.
+        self.remove_entries(
+            group,
+            generation,
+            first.index..stored_last.saturating_add(1),
+        );
+        // If `stored_last` is too low, the blob index still must not keep an overwritten entry.
+        self.forget_locations(group, generation..=generation, first.index..=last.index);
+
+        let find_bodies = self.store.find_bodies;
+        for (entry, index) in entries.iter().zip(first.index..) {
+            assert_eq!(
+                entry.index, index,
+                "entries of group {group} ascend without gaps"
+            );
+            let references = references
+                .next()
+                .expect("the plan has references for each entry");
+
+            let key = keys::entry(group, generation, index);
+            let pieces = bodies::strip(&entry.data, references);
+            self.put_entry(key, entry, references, &pieces, || {
+                outline(group, entry, find_bodies)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Stores an entry that comes without its shared bodies.
+    fn append_stripped(
+        &mut self,
+        group: GroupId,
+        generation: u32,
+        stripped: &Stripped,
+    ) -> io::Result<()> {
+        let find_bodies = self.store.find_bodies;
+        let make_outline = || {
+            // The bytes of the bodies do not matter for an outline, so zeros stand in for them.
+            let Ok(with_zeros) = stripped.clone().join(|_, _| Ok::<_, Infallible>(()));
+            match with_zeros {
+                Some(whole) => outline(group, &whole.entry, find_bodies),
+                None => Vec::new(),
+            }
+        };
+
+        let entry = &stripped.entry;
+        let key = keys::entry(group, generation, entry.index);
+        self.put_entry(
+            key,
+            entry,
+            &stripped.references,
+            &[&entry.data],
+            make_outline,
+        )
+    }
+
+    /// Stores an entry in RocksDB or in a blob file. `pieces` is its data without the bodies in
+    /// `references`. `make_outline` is only called if a record is appended to a blob file.
     fn put_entry(
         &mut self,
         key: keys::EntryKey,
         entry: &LogEntry,
         references: &[Reference],
         pieces: &[&[u8]],
-        outline: Option<&dyn Fn() -> Vec<u8>>,
+        make_outline: impl FnOnce() -> Vec<u8>,
     ) -> io::Result<()> {
         let header = keys::entry_header(entry, references);
-        let payload = [&[&header[..]], pieces].concat();
-        if keys::total_len(pieces) >= BLOB_LEN_MIN {
-            return self.put_large(
-                Key::Entry(key),
-                &payload,
-                outline.map(|outline| || [header.clone(), outline()].concat()),
-            );
+        let payload = [&[header.as_slice()], pieces].concat();
+        let is_large = keys::total_len(pieces) >= LARGE_ENTRY_LEN_MIN;
+        let blob_key = BlobKey::Entry(key);
+
+        if is_large && let Some(location) = self.link_from_source(&blob_key, &payload) {
+            self.commit.put_location(blob_key, location);
+        } else if is_large && self.uses_blob_file {
+            let spare = [header.as_slice(), &make_outline()].concat();
+            self.commit
+                .put_in_blob_file(blob_key, &payload, &spare, &[])?;
+        } else {
+            self.put_in_entries_family(&key, &payload);
         }
-        self.put_inline(&key, &payload);
         Ok(())
     }
 
-    fn put_large(
+    /// Stores a damaged entry. It goes to the blob file whatever its length, because only a record
+    /// there can tell which of its parts are holes.
+    fn put_remains(
         &mut self,
-        key: Key,
-        payload: &[&[u8]],
-        spare: Option<impl Fn() -> Vec<u8>>,
+        group: GroupId,
+        generation: u32,
+        remains: &Remains,
     ) -> io::Result<()> {
-        match (self.place_in_source(&key, payload), spare) {
-            (Some(place), _) => self.commit.put_place(key, place),
-            (None, Some(spare)) => self.commit.put_in_file(key, payload, &spare(), &[])?,
-            (None, None) => self.put_inline(&key.encode(), payload),
+        let entry = &remains.entry;
+        let header = keys::entry_header(entry, &[]);
+        let spare = [
+            header.as_slice(),
+            &outline(group, entry, self.store.find_bodies),
+        ]
+        .concat();
+        let holes_in_payload: Vec<_> = remains
+            .holes
+            .iter()
+            .map(|hole| header.len() + hole.start..header.len() + hole.end)
+            .collect();
+
+        let key = BlobKey::Entry(keys::entry(group, generation, entry.index));
+        self.commit
+            .put_in_blob_file(key, &[&header, &entry.data], &spare, &holes_in_payload)
+    }
+
+    /// Stores a replica's state in both column families, and so in two files: no other node can
+    /// tell how this one has voted.
+    fn put_state(&mut self, group: GroupId, state: &ReplicaState) {
+        let key = keys::state(group);
+        let payload = state.encode_to_vec();
+        self.put_in_replicas_family(&key, &[&payload]);
+        self.put_in_entries_family(&keys::second_copy(&key), &[&payload]);
+    }
+
+    /// Looks for the same record in a blob file of the store that is being copied, links that file
+    /// into this store, and returns the record's location here. `None` if no store is being copied,
+    /// it has no such record, or the link fails.
+    fn link_from_source(&mut self, key: &BlobKey, payload: &[&[u8]]) -> Option<BlobLocation> {
+        let mut source = self.store.rebuild_source.lock();
+        let old_store = source.store.upgrade()?;
+        let (path, old_location) = old_store.find_record(&key.encode(), payload)?;
+
+        let file = match source.links.get(&old_location.file) {
+            Some(&file) => file,
+            None => self.commit.link_blob_file(&path).ok()?,
+        };
+        source.links.insert(old_location.file, file);
+        Some(BlobLocation {
+            file,
+            ..old_location
+        })
+    }
+
+    fn drop_generation(&mut self, group: GroupId, generation: u32) {
+        self.forget_locations(group, generation..=generation, 0..=u64::MAX);
+        self.delete_entry_range(keys::generation_entries(group, generation));
+        self.delete_chunk_range(keys::generation_chunks(group, generation));
+    }
+
+    fn drop_group(&mut self, group: GroupId) {
+        self.forget_locations(group, 0..=u32::MAX, 0..=u64::MAX);
+        self.delete_entry_range(keys::group_entries(group));
+        self.delete_chunk_range(keys::group_chunks(group));
+
+        // A state is overwritten many times, so a single delete would not do.
+        let state_key = keys::state(group);
+        let batch = &mut self.commit.batch;
+        batch.delete_cf(self.store.replicas_family(), state_key);
+        batch.delete_cf(self.store.entries_family(), keys::second_copy(&state_key));
+    }
+
+    /// Removes the entries in `indexes`: one by one, or with a range tombstone if they are many.
+    fn remove_entries(&mut self, group: GroupId, generation: u32, indexes: Range<u64>) {
+        if indexes.is_empty() {
+            return;
         }
-        Ok(())
+        self.forget_locations(
+            group,
+            generation..=generation,
+            indexes.start..=indexes.end - 1,
+        );
+
+        if indexes.end - indexes.start > REMOVED_SINGLY_MAX {
+            self.delete_entry_range(keys::entry_range(group, generation, &indexes));
+        } else {
+            for index in indexes {
+                self.single_delete(&keys::entry(group, generation, index));
+            }
+        }
     }
 
-    /// The place here of the same record in the store that is being copied. `None` also without
-    /// hard links.
-    fn place_in_source(&mut self, key: &Key, payload: &[&[u8]]) -> Option<Place> {
-        let source = &mut *lock(&self.store.source);
-        let (path, place) = source
-            .store
-            .upgrade()?
-            .find_record(&key.encode(), payload)?;
-        let file = source
-            .links
-            .get(&place.file)
-            .copied()
-            .or_else(|| self.commit.link(&path).ok())?;
-        source.links.insert(place.file, file);
-        Some(Place { file, ..place })
-    }
-
-    fn put_inline(&mut self, key: &[u8], payload: &[&[u8]]) {
-        self.commit
-            .batch
-            .put_cf(self.store.entries(), key, keys::encode_record(key, payload));
-    }
-
-    fn delete(&mut self, key: &[u8]) {
-        self.commit
-            .batch
-            .single_delete_cf(self.store.entries(), key);
-        self.removals.has_single_deletes = true;
-    }
-
-    fn release(
+    /// Takes a range of a group's entries out of the blob index. The caller deletes their keys.
+    fn forget_locations(
         &mut self,
         group: GroupId,
         generations: RangeInclusive<u32>,
         indexes: RangeInclusive<u64>,
     ) {
-        let first = Key::Entry(keys::entry(group, *generations.start(), *indexes.start()));
-        self.commit.release(
-            &first,
-            &Key::Entry(keys::entry(group, *generations.end(), *indexes.end())),
-        );
+        let first = BlobKey::Entry(keys::entry(group, *generations.start(), *indexes.start()));
+        let last = BlobKey::Entry(keys::entry(group, *generations.end(), *indexes.end()));
+        self.commit.forget_locations(&first, &last);
     }
 
-    fn remove(&mut self, group: GroupId, generation: u32, range: Range<u64>) {
-        if range.is_empty() {
-            return;
-        }
-        self.release(group, generation..=generation, range.start..=range.end - 1);
-        let key = |index| keys::entry(group, generation, index);
-        if range.end - range.start > REMOVED_SINGLY_MAX {
-            self.remove_all(key(range.start).to_vec()..key(range.end).to_vec());
-        } else {
-            range.for_each(|index| self.delete(&key(index)));
-        }
-    }
-
-    /// Removes entries with a range tombstone. Only for wide ranges: each tombstone slows down all
-    /// reads, and frees no disk space, until upkeep has compacted it away.
-    fn remove_all(&mut self, bounds: Range<Vec<u8>>) {
+    fn put_in_entries_family(&mut self, key: &[u8], payload: &[&[u8]]) {
+        let value = keys::encode_record(key, payload);
         self.commit
             .batch
-            .delete_range_cf(self.store.entries(), &bounds.start, &bounds.end);
+            .put_cf(self.store.entries_family(), key, value);
+    }
+
+    fn put_in_replicas_family(&mut self, key: &[u8], payload: &[&[u8]]) {
+        let value = keys::encode_record(key, payload);
+        self.commit
+            .batch
+            .put_cf(self.store.replicas_family(), key, value);
+    }
+
+    /// Deletes a key of the entries' family that was put at most once.
+    fn single_delete(&mut self, key: &[u8]) {
+        self.commit
+            .batch
+            .single_delete_cf(self.store.entries_family(), key);
+        self.removals.has_single_deletes = true;
+    }
+
+    /// Deletes entries with a range tombstone. Only for wide ranges: each tombstone slows down all
+    /// reads, and frees no disk space, until upkeep has compacted it away.
+    fn delete_entry_range(&mut self, bounds: Range<Vec<u8>>) {
+        assert!(bounds.start < bounds.end, "a range tombstone is not empty");
+        let family = self.store.entries_family();
+        self.commit
+            .batch
+            .delete_range_cf(family, &bounds.start, &bounds.end);
         self.removals.ranges.push(bounds);
     }
 
-    fn remove_chunks(&mut self, chunks: Range<Vec<u8>>) {
+    /// Deletes snapshot chunks with a range tombstone.
+    fn delete_chunk_range(&mut self, bounds: Range<Vec<u8>>) {
+        let family = self.store.replicas_family();
         self.commit
             .batch
-            .delete_range_cf(self.store.replicas(), chunks.start, chunks.end);
+            .delete_range_cf(family, bounds.start, bounds.end);
     }
-}
-
-/// Whether the long entries of these writes go to a blob file.
-fn uses_file(writes: &[Write], plan: &Plan) -> bool {
-    let mut references = plan.references.iter();
-    let mut lens = Vec::new();
-    for write in writes {
-        match write {
-            Write::Append { entries, .. } => {
-                let entries = entries.iter().zip(&mut references);
-                lens.extend(
-                    entries.map(|(entry, references)| {
-                        entry.data.len() - bodies::shared_len(references)
-                    }),
-                );
-            }
-            Write::AppendStripped { stripped, .. } => lens.push(stripped.entry.data.len()),
-            _ => {}
-        }
-    }
-    lens.into_iter()
-        .filter(|len| *len >= BLOB_LEN_MIN)
-        .sum::<usize>()
-        >= BLOBS_LEN_MIN
 }

@@ -26,69 +26,71 @@ use warren_cluster::log::remains::Remains;
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
 
 use super::disk::write_error;
-use super::files::{Files, Place};
-use super::open::{check_identity, damaged, open_error, unusable};
-use super::read::{Mode, join};
-use super::recovery::{Recovery, State, Tables, Unreadable};
-use super::scan::Scan;
+use super::files::{BlobFiles, BlobLocation};
+use super::open::{check_identity, damage_error, open_error, unusable_error};
+use super::read::{ReadMode, join_bodies};
+use super::recovery::{Recovery, State, Tables, UnreadablePolicy};
+use super::scan::TableScan;
 use super::view::{Trust, View};
 use super::{RocksStore, Sizes, keys, manifest};
 
-/// A damaged store. Reads from damaged or missing files fail, as do all writes.
+/// Read access to what is left of a damaged store. Reads from damaged or missing files fail, as do
+/// all writes.
 pub struct DamagedStore {
     store: RocksStore,
     has_forgotten: bool,
-    unreadable: Unreadable,
-    scan: OnceLock<Scan>,
+    unreadable: UnreadablePolicy,
+    /// Made when the first record is needed that RocksDB cannot supply.
+    scan: OnceLock<TableScan>,
     /// Where `store` has its database. It is deleted after that is closed.
     _view: View,
 }
 
 /// The tables of a store, open in a view, and the writes that they lack.
-struct Opened {
+struct OpenedTables {
     db: DB,
     recovery: Recovery,
     view: View,
 }
 
-/// An intact entry or body.
-struct Rescued {
-    /// What RocksDB has, or has had, under its key: the payload itself, or its place.
-    stored: Vec<u8>,
+/// An intact entry or body that was found although a normal read of it may fail.
+struct RescuedRecord {
+    /// What RocksDB has, or has had, under the record's key.
+    payload_or_location: Vec<u8>,
     payload: Bytes,
 }
 
 impl DamagedStore {
-    /// Opens the store in `path`. With `skips_unreadable`, what the device cannot read counts as
-    /// damaged.
+    /// Opens the damaged store in `path` for reading. `unreadable` says whether what the device
+    /// cannot read is given up.
     ///
     /// # Errors
-    /// As for [`RocksStore::open`]. After [`Error::Damaged`], nothing can be read.
-    pub fn open(path: &Path, identity: &Identity, skips_unreadable: bool) -> Result<Self, Error> {
-        let unreadable = if skips_unreadable {
-            Unreadable::IsDamaged
-        } else {
-            Unreadable::Fails
-        };
-        let opened = Opened::with_most_trust(path, unreadable)?;
+    /// Those of [`RocksStore::open`], such as an unusable directory or another node's identity.
+    /// [`Error::Damaged`] means that nothing at all can be read.
+    pub fn open(
+        path: &Path,
+        identity: &Identity,
+        unreadable: UnreadablePolicy,
+    ) -> Result<Self, Error> {
+        let tables = OpenedTables::with_most_trust(path, unreadable)?;
 
         // A damaged identity is no reason to give the rest up.
-        if let Ok(Some(stored)) = &opened.recovery.identity
+        if let Ok(Some(stored)) = &tables.recovery.identity
             && let Err(error) = check_identity(path, stored, identity)
             && !error.is_damage()
         {
             return Err(error);
         }
-        opened
+        tables
             .recovery
-            .salvage_into(&opened.db)
+            .salvage_into(&tables.db)
             .map_err(|error| open_error(path, &error))?;
 
-        let Opened { db, recovery, view } = opened;
+        let OpenedTables { db, recovery, view } = tables;
         let store = RocksStore::new(path, db, Sizes::MAX);
-        let has_forgotten = view.trust != Trust::Whole
-            || matches!(recovery.state, State::Incomplete(_))
-            || !can_list_replicas(&store);
+        let may_lack_table = view.trust != Trust::Whole;
+        let may_lack_write = matches!(recovery.state, State::Incomplete(_));
+        let has_forgotten = may_lack_table || may_lack_write || !can_list_replicas(&store);
         Ok(Self {
             store,
             has_forgotten,
@@ -104,103 +106,127 @@ impl DamagedStore {
         self.has_forgotten
     }
 
-    /// The file and the place of the record with this key, if it is intact and its payload consists
-    /// of `pieces`.
-    pub(super) fn find_record(&self, key: &[u8], pieces: &[&[u8]]) -> Option<(PathBuf, Place)> {
-        let rescued = self.entry_or_body(key)?;
-        let place = Place::decode(&rescued.stored)?;
-        let mut rest = &rescued.payload[..];
+    /// The path of the blob file and the location of the record with this key, if it is intact and
+    /// its payload consists of `pieces`.
+    pub(super) fn find_record(
+        &self,
+        key: &[u8],
+        pieces: &[&[u8]],
+    ) -> Option<(PathBuf, BlobLocation)> {
+        let record = self.rescue_record(key)?;
+        let location = BlobLocation::decode(&record.payload_or_location)?;
+
+        let mut unmatched = &record.payload[..];
         for piece in pieces {
-            rest = rest.strip_prefix(*piece)?;
+            unmatched = unmatched.strip_prefix(*piece)?;
         }
-        rest.is_empty()
-            .then(|| (self.store.disk.files.path(place.file), place))
+        if !unmatched.is_empty() {
+            return None;
+        }
+        Some((self.store.disk.files.path(location.file), location))
     }
 
-    /// Looks for an entry or a body under its key, and under that of the second copy of its place.
-    fn entry_or_body(&self, key: &[u8]) -> Option<Rescued> {
-        let copies = [
-            (self.store.entries(), key.to_vec()),
-            (self.store.replicas(), keys::place(key)),
+    /// Looks for an intact entry or body in every way: under its key and by the second copy of its
+    /// location, in damaged blocks and in tables that RocksDB cannot open.
+    fn rescue_record(&self, key: &[u8]) -> Option<RescuedRecord> {
+        let lookups = [
+            (self.store.entries_family(), key.to_vec()),
+            (self.store.replicas_family(), keys::location_copy(key)),
         ];
-        let mut candidates: Vec<_> = copies
+        let mut candidates: Vec<_> = lookups
             .iter()
-            .filter_map(|(family, key)| self.unverified(family, key))
+            .filter_map(|(family, key)| self.read_from_damaged_block(family, key))
             .collect();
         if candidates.is_empty() {
             // A scan also finds replaced values, so it is only asked if RocksDB has none.
-            candidates = copies
+            candidates = lookups
                 .iter()
-                .filter_map(|(family, key)| self.scanned(family, key))
+                .filter_map(|(family, key)| self.read_from_scan(family, key))
                 .collect();
         }
 
-        for stored in candidates {
-            if let Ok(Some(payload)) = self.store.follow(key, &stored, Mode::Latest) {
-                return Some(Rescued { stored, payload });
+        for payload_or_location in candidates {
+            if let Ok(Some(payload)) =
+                self.store
+                    .load_payload(key, &payload_or_location, ReadMode::Latest)
+            {
+                return Some(RescuedRecord {
+                    payload_or_location,
+                    payload,
+                });
             }
         }
         None
     }
 
-    /// The intact payload that RocksDB finds under `key` if it does not check its blocks.
-    fn unverified(&self, family: &ColumnFamily, key: &[u8]) -> Option<Vec<u8>> {
-        let Ok(Some(value)) = self.store.value(family, key, Mode::Unverified) else {
+    /// The intact payload that RocksDB finds under `key` if it does not verify its blocks.
+    fn read_from_damaged_block(&self, family: &ColumnFamily, key: &[u8]) -> Option<Vec<u8>> {
+        let Ok(Some(value)) = self.store.read_value(family, key, ReadMode::Unverified) else {
             return None;
         };
-        let payload = self.store.payload(family, key, &value)?;
+        let payload = self.store.verified_payload(family, key, &value)?;
         Some(payload.into_owned())
     }
 
     /// The intact payload that a scan of the tables finds under `key`.
-    fn scanned(&self, family: &ColumnFamily, key: &[u8]) -> Option<Vec<u8>> {
-        let scan = self.scan.get_or_init(|| Scan::of(self.store.path()));
+    fn read_from_scan(&self, family: &ColumnFamily, key: &[u8]) -> Option<Vec<u8>> {
+        let scan = self.scan.get_or_init(|| TableScan::read(self.store.path()));
         let value = scan.value(key)?;
-        let payload = self.store.payload(family, key, &value)?;
+        let payload = self.store.verified_payload(family, key, &value)?;
         Some(payload.into_owned())
     }
 
-    /// Reports an error of the device as damage, if an operator has given up what cannot be read.
-    fn judge(&self, error: Error) -> Error {
+    /// Turns an error into [`Error::Damaged`] if it shows damage, or if an operator has given up
+    /// what the device cannot read.
+    fn classify_error(&self, error: Error) -> Error {
         if counts_as_damage(&error, self.unreadable) {
-            damaged(self.store.path(), error)
+            damage_error(self.store.path(), error)
         } else {
             error
         }
     }
 
-    /// Returns what `otherwise` finds, if `read` has found damage.
-    fn rescue<T>(
+    /// Returns the `result` of a normal read. If that has found damage, returns what `rescue` finds
+    /// instead, and the damage only if that is nothing.
+    fn or_rescue<T>(
         &self,
-        read: Result<T, Error>,
-        otherwise: impl FnOnce() -> Option<T>,
+        result: Result<T, Error>,
+        rescue: impl FnOnce() -> Option<T>,
     ) -> Result<T, Error> {
-        match read {
+        match result {
             Err(error) if counts_as_damage(&error, self.unreadable) => {
-                otherwise().ok_or_else(|| self.judge(error))
+                rescue().ok_or_else(|| self.classify_error(error))
             }
-            read => read,
+            result => result,
         }
     }
 
-    /// The groups that either list of the replicas has before its first unreadable part. `None` if
-    /// there are none.
+    /// Returns the `result` of a normal read of a record that may be absent. If that has found
+    /// damage, returns the record that `rescue` finds, or else the damage: a rescue can never prove
+    /// that a record is absent.
+    fn or_rescue_present<T>(
+        &self,
+        result: Result<Option<T>, Error>,
+        rescue: impl FnOnce() -> Option<T>,
+    ) -> Result<Option<T>, Error> {
+        self.or_rescue(result, || rescue().map(Some))
+    }
+
+    /// The groups that either list of the replica states has before its first unreadable part.
+    /// `None` if there are none.
     fn unverified_groups(&self) -> Option<Vec<GroupId>> {
-        let store = &self.store;
+        let lists = [
+            (self.store.entries_family(), keys::state_copies()),
+            (self.store.replicas_family(), keys::states()),
+        ];
         let mut groups = BTreeSet::new();
-        // The groups before an error count too. The state of a garbled id fails its checksum.
-        let _ = store.read_groups(
-            store.entries(),
-            keys::copies(),
-            Mode::Unverified,
-            &mut groups,
-        );
-        let _ = store.read_groups(
-            store.replicas(),
-            keys::states(),
-            Mode::Unverified,
-            &mut groups,
-        );
+        for (family, bounds) in lists {
+            // The groups before an error count too. The state of a garbled id fails its checksum.
+            let _ = self
+                .store
+                .read_groups(family, bounds, ReadMode::Unverified, &mut groups);
+        }
+
         if groups.is_empty() {
             None
         } else {
@@ -208,47 +234,55 @@ impl DamagedStore {
         }
     }
 
-    /// A state of the replica from a damaged block. The damage may hide a later one.
+    /// Reads a replica's state from a damaged block. The damage may hide a later state.
     fn unverified_state(&self, group: GroupId) -> Option<ReplicaState> {
-        if let Ok(Some(state)) = self.store.read_state(group, Mode::Unverified) {
+        if let Ok(Some(state)) = self.store.read_state(group, ReadMode::Unverified) {
             return Some(state);
         }
-        self.store.read_state_copy(group, Mode::Unverified).ok()?
+        self.store
+            .read_state_copy(group, ReadMode::Unverified)
+            .ok()?
     }
 
-    fn rescued_entry(&self, group: GroupId, generation: u32, index: u64) -> Option<LogEntry> {
+    /// Puts an entry together from its record and its bodies, wherever those are still intact.
+    fn rescue_entry(&self, group: GroupId, generation: u32, index: u64) -> Option<LogEntry> {
         let Ok(Some(stripped)) = self.stripped_entry(group, generation, index) else {
             return None;
         };
-        let entry = join(group, stripped, |key| {
-            let body = self.entry_or_body(&keys::body(key));
+        let entry = join_bodies(group, stripped, |key| {
+            let body = self.rescue_record(&keys::body(key));
             Ok(body.map(|body| body.payload))
         });
         entry.ok()
     }
 }
 
-impl Opened {
-    /// Opens the tables of the store in `path` with the first kind of view that RocksDB accepts.
-    fn with_most_trust(path: &Path, unreadable: Unreadable) -> Result<Self, Error> {
+impl OpenedTables {
+    /// Opens the tables of the store in `path` with the most trusting view that RocksDB accepts.
+    fn with_most_trust(path: &Path, unreadable: UnreadablePolicy) -> Result<Self, Error> {
         if let Err(error) = manifest::restore_current(path) {
             tracing::warn!(%error, "the name of the store's manifest cannot be restored");
         }
-        if !manifest::is_cut(path, unreadable)? {
+        if !manifest::is_truncated(path, unreadable)? {
             for trust in [Trust::Whole, Trust::Manifest] {
                 match Self::open(path, trust, unreadable) {
                     Err(error) if counts_as_damage(&error, unreadable) => {
-                        tracing::info!(%error, ?trust, "the damaged store's tables cannot be opened in this way");
+                        tracing::info!(
+                            %error,
+                            ?trust,
+                            "the damaged store's tables cannot be opened in this way"
+                        );
                     }
-                    Ok(opened) if opened.may_have_old_manifest() => break,
-                    opened => return opened,
+                    Ok(tables) if tables.may_have_old_manifest() => break,
+                    result => return result,
                 }
             }
         }
         Self::open(path, Trust::Tables, unreadable)
     }
 
-    fn open(path: &Path, trust: Trust, unreadable: Unreadable) -> Result<Self, Error> {
+    /// Opens the tables in a view with this `trust`, and finds the writes that they lack.
+    fn open(path: &Path, trust: Trust, unreadable: UnreadablePolicy) -> Result<Self, Error> {
         let view = View::new(path, trust).map_err(|error| view_error(path, error))?;
         let mut tables = Tables::read(path, view.path(), view.options(), unreadable)?;
         if trust == Trust::Tables {
@@ -256,56 +290,58 @@ impl Opened {
             tables.first_live_log = 0;
         }
         let db = view.open().map_err(|error| open_error(path, &error))?;
-        let recovery = Recovery::of(&Files::new(path), tables, unreadable)?;
+        let recovery = Recovery::analyze(&BlobFiles::new(path), tables, unreadable)?;
         Ok(Self { db, recovery, view })
     }
 
     /// Whether writes are missing that may lie in tables which the manifest does not name. A
     /// manifest can lose its last records before their length is recorded.
     fn may_have_old_manifest(&self) -> bool {
-        matches!(self.recovery.state, State::Incomplete(_))
-            && self
-                .db
-                .live_files()
-                .is_ok_and(|named| named.len() < self.view.table_count)
+        if !matches!(self.recovery.state, State::Incomplete(_)) {
+            return false;
+        }
+        self.db
+            .live_files()
+            .is_ok_and(|tables_in_manifest| tables_in_manifest.len() < self.view.table_count)
     }
 }
 
-fn counts_as_damage(error: &Error, unreadable: Unreadable) -> bool {
-    error.is_damage() || unreadable == Unreadable::IsDamaged
+/// Whether `error` shows damage, or is any error while an operator has given up what is unreadable.
+fn counts_as_damage(error: &Error, unreadable: UnreadablePolicy) -> bool {
+    error.is_damage() || unreadable == UnreadablePolicy::TreatAsDamage
 }
 
-/// What it means that no view of the store in `path` can be made.
+/// Classifies the failure to create a view of the store in `path`.
 fn view_error(path: &Path, error: io::Error) -> Error {
     match error.downcast::<rocksdb::Error>() {
         Ok(error) => open_error(path, &error),
         Err(error) if error.kind() == io::ErrorKind::StorageFull => write_error(path, error),
-        Err(error) => unusable(path, &error),
+        Err(error) => unusable_error(path, &error),
     }
 }
 
 /// Whether one of the two lists of the replicas is intact. Otherwise a replica may be missing from
 /// both.
 fn can_list_replicas(store: &RocksStore) -> bool {
-    store.groups().is_ok()
-        || store
-            .read_groups(
-                store.entries(),
-                keys::copies(),
-                Mode::Latest,
-                &mut BTreeSet::new(),
-            )
-            .is_ok()
+    if store.groups().is_ok() {
+        return true;
+    }
+    let family = store.entries_family();
+    let mut groups = BTreeSet::new();
+    store
+        .read_groups(family, keys::state_copies(), ReadMode::Latest, &mut groups)
+        .is_ok()
 }
 
 impl LogStore for DamagedStore {
     fn groups(&self) -> Result<Vec<GroupId>, Error> {
-        self.rescue(self.store.groups(), || self.unverified_groups())
+        self.or_rescue(self.store.groups(), || self.unverified_groups())
     }
 
     fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
-        self.rescue(self.store.state(group), || {
-            match self.store.read_state_copy(group, Mode::Latest) {
+        self.or_rescue(self.store.state(group), || {
+            match self.store.read_state_copy(group, ReadMode::Latest) {
+                // The intact copy also proves that there is no state.
                 Ok(copy) => Some(copy),
                 // An old state only does no harm if the replica loses its vote anyway.
                 Err(_) if self.has_forgotten => self.unverified_state(group).map(Some),
@@ -317,13 +353,13 @@ impl LogStore for DamagedStore {
     fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
         self.store
             .generations(group)
-            .map_err(|error| self.judge(error))
+            .map_err(|error| self.classify_error(error))
     }
 
     fn last_index(&self, group: GroupId, generation: u32) -> Result<Option<u64>, Error> {
         self.store
             .last_index(group, generation)
-            .map_err(|error| self.judge(error))
+            .map_err(|error| self.classify_error(error))
     }
 
     fn entries(
@@ -333,8 +369,9 @@ impl LogStore for DamagedStore {
         range: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, Error> {
-        LogStore::entries(&self.store, group, generation, range, bytes_max)
-            .map_err(|error| self.judge(error))
+        self.store
+            .entries(group, generation, range, bytes_max)
+            .map_err(|error| self.classify_error(error))
     }
 
     fn entry(
@@ -343,10 +380,8 @@ impl LogStore for DamagedStore {
         generation: u32,
         index: u64,
     ) -> Result<Option<LogEntry>, Error> {
-        let read = self.store.entry(group, generation, index);
-        self.rescue(read, || {
-            self.rescued_entry(group, generation, index).map(Some)
-        })
+        let result = self.store.entry(group, generation, index);
+        self.or_rescue_present(result, || self.rescue_entry(group, generation, index))
     }
 
     fn stripped_entry(
@@ -355,9 +390,10 @@ impl LogStore for DamagedStore {
         generation: u32,
         index: u64,
     ) -> Result<Option<Stripped>, Error> {
-        self.rescue(self.store.stripped_entry(group, generation, index), || {
-            let rescued = self.entry_or_body(&keys::entry(group, generation, index))?;
-            keys::split_entry(index, &rescued.payload).map(Some)
+        let result = self.store.stripped_entry(group, generation, index);
+        self.or_rescue_present(result, || {
+            let record = self.rescue_record(&keys::entry(group, generation, index))?;
+            keys::split_entry(index, &record.payload)
         })
     }
 
@@ -370,7 +406,7 @@ impl LogStore for DamagedStore {
     ) -> Result<Vec<Stripped>, Error> {
         self.store
             .stripped_entries(group, generation, range, bytes_max)
-            .map_err(|error| self.judge(error))
+            .map_err(|error| self.classify_error(error))
     }
 
     fn remains(
@@ -380,10 +416,9 @@ impl LogStore for DamagedStore {
         index: u64,
     ) -> Result<Option<Remains>, Error> {
         let key = keys::entry(group, generation, index);
-        let skips_unreadable = self.unreadable == Unreadable::IsDamaged;
         self.store
-            .read_remains(&key, index, skips_unreadable)
-            .map_err(|error| self.judge(error))
+            .read_remains(&key, index, self.unreadable)
+            .map_err(|error| self.classify_error(error))
     }
 
     fn snapshot_chunk(
@@ -393,18 +428,17 @@ impl LogStore for DamagedStore {
         snapshot_index: u64,
         number: u32,
     ) -> Result<Option<Bytes>, Error> {
-        self.rescue(
-            self.store
-                .snapshot_chunk(group, generation, snapshot_index, number),
-            || {
-                let family = self.store.replicas();
-                let key = keys::chunk(group, generation, snapshot_index, number);
-                let chunk = self
-                    .unverified(family, &key)
-                    .or_else(|| self.scanned(family, &key))?;
-                Some(Some(chunk.into()))
-            },
-        )
+        let result = self
+            .store
+            .snapshot_chunk(group, generation, snapshot_index, number);
+        self.or_rescue_present(result, || {
+            let family = self.store.replicas_family();
+            let key = keys::chunk(group, generation, snapshot_index, number);
+            let chunk = self
+                .read_from_damaged_block(family, &key)
+                .or_else(|| self.read_from_scan(family, &key))?;
+            Some(chunk.into())
+        })
     }
 
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {

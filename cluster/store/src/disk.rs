@@ -1,77 +1,92 @@
 //! RocksDB and the blob files together, which the store and its upkeep change through one
 //! [`Commit`] at a time.
+//!
+//! Invariants:
+//! - The journal's lock is held for the whole of a commit, so commits are serialized.
+//! - The blob index is changed while a commit is filled. It therefore agrees with RocksDB only
+//!   between commits, and only until one has failed.
+//! - After a failed commit, every further one fails with the same error.
+//! - Whoever needs both locks takes the journal's before the blob index's.
 
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{DB, WriteBatch, WriteOptions};
 use warren_cluster::log::{Error, REMOVED_SINGLY_MAX};
 
-use super::files::{Appender, Files, Place};
-use super::journal::{Journal, Prepared};
-use super::places::{Key, Places};
-use super::{entries, keys, lock, replicas, shows_damage};
+use super::blob_index::{BlobIndex, BlobKey};
+use super::files::{Appender, BlobFiles, BlobLocation};
+use super::journal::{Durability, Journal};
+use super::{entries_family, keys, replicas_family, shows_damage};
 
-/// How many records are removed from or looked up in [`Places`] at a time, while readers and the
-/// writer may wait.
+/// The most records that are removed from or looked up in the [`BlobIndex`] under one lock, for
+/// which readers and the writer may have to wait.
 pub(super) const RECORDS_PER_LOCK: usize = 4_096;
 
+/// All that a store has on the disk, shared between its readers, its writer and its upkeep.
 pub(super) struct Disk {
     pub(super) db: DB,
-    pub(super) files: Files,
-    /// The writer begins a new blob file once one has this length.
+    pub(super) files: BlobFiles,
+    /// The writer begins a new blob file once one has this length, in bytes.
     pub(super) file_len: u64,
-    places: Mutex<Places>,
+    blob_index: Mutex<BlobIndex>,
     /// Locked for the whole of a commit. `None` in a store that is only read.
     pub(super) journal: Mutex<Option<Journal>>,
     /// The error of the first failed write. The log's contents are unknown from then on.
-    failed: OnceLock<Error>,
+    first_failure: OnceLock<Error>,
 }
 
-/// One atomic write.
+/// One atomic write that is being filled: a batch for RocksDB, and records for a blob file.
 pub(super) struct Commit<'a> {
     pub(super) batch: WriteBatch,
     disk: &'a Disk,
     journal: &'a mut Journal,
-    records: Option<Appender<Arc<File>>>,
+    /// Appends to the writer's blob file; `None` until the commit has a record for it.
+    appender: Option<Appender<Arc<File>>>,
 }
 
 impl Disk {
+    /// Wraps an open database. Commits fail until a [`Journal`] is put into `journal`.
     pub(super) fn new(directory: &Path, db: DB, file_len: u64) -> Self {
-        let (places, journal, failed) = Default::default();
         Self {
             db,
-            files: Files::new(directory),
+            files: BlobFiles::new(directory),
             file_len,
-            places,
-            journal,
-            failed,
+            blob_index: Mutex::default(),
+            journal: Mutex::new(None),
+            first_failure: OnceLock::new(),
         }
     }
 
-    pub(super) fn places(&self) -> MutexGuard<'_, Places> {
-        lock(&self.places)
+    pub(super) fn blob_index(&self) -> MutexGuard<'_, BlobIndex> {
+        self.blob_index.lock()
     }
 
-    /// Calls `act` between two commits, unless one has failed. [`Disk::places`] then agrees with
-    /// RocksDB.
+    /// Calls `action` while no commit is in progress, so that the blob index agrees with RocksDB.
+    ///
+    /// # Errors
+    /// Fails without calling `action` if the store is read-only, or a write has failed before. An
+    /// error of `action` counts as a failed write.
     pub(super) fn between_commits<T>(
         &self,
-        act: impl FnOnce(&mut Journal) -> io::Result<T>,
+        action: impl FnOnce(&mut Journal) -> io::Result<T>,
     ) -> Result<T, Error> {
-        let mut journal = lock(&self.journal);
-        match (self.failed.get(), &mut *journal) {
-            (Some(error), _) => Err(error.clone()),
-            (None, None) => Err(Error::Io("the store is open for reading".into())),
-            (None, Some(journal)) => act(journal).map_err(|error| self.fail(error)),
+        let mut journal = self.journal.lock();
+        if let Some(error) = self.first_failure.get() {
+            return Err(error.clone());
         }
+        let Some(journal) = journal.as_mut() else {
+            return Err(Error::Io("the store is open for reading".into()));
+        };
+        action(journal).map_err(|error| self.record_failure(error))
     }
 
-    /// Writes what `fill` puts into a commit. One with records in a blob file is synced even
-    /// without `sync`.
+    /// Atomically writes what `fill` puts into a commit. A commit with records in a blob file is
+    /// synced even without `sync`.
     pub(super) fn commit(
         &self,
         sync: bool,
@@ -82,55 +97,46 @@ impl Disk {
                 batch: WriteBatch::default(),
                 disk: self,
                 journal,
-                records: None,
+                appender: None,
             };
             fill(&mut commit)?;
-            let Commit {
-                mut batch, records, ..
-            } = commit;
-            let prepared = journal.prepare(&self.db, &mut batch, records, sync)?;
-            let mut options = WriteOptions::default();
-            options.set_sync(prepared == Prepared::NeedsLogSync);
-            self.db
-                .write_opt(batch, &options)
-                .map_err(io::Error::other)?;
-            if prepared != Prepared::Unsynced {
-                journal.synced();
-            }
-            if journal.position().1 >= self.file_len {
-                self.end_file(journal);
-            }
-            Ok(())
+            commit.write(sync)
         })
     }
 
-    /// Completes the file that the writer appends to.
-    pub(super) fn end_file(&self, journal: &mut Journal) {
-        let (file, len) = journal.position();
-        self.places().complete(file, len);
-        journal.end_file();
+    /// Completes the blob file that the writer appends to. Its next records go to a new one.
+    pub(super) fn rotate_blob_file(&self, journal: &mut Journal) {
+        self.blob_index()
+            .complete_file(journal.active_file(), journal.active_file_len());
+        journal.switch_to_next_file();
     }
 
-    /// Makes all commits so far durable in RocksDB itself, while further ones go on.
-    pub(super) fn sync_log(&self) -> Result<(), Error> {
+    /// Syncs RocksDB's write-ahead log, after which no earlier commit needs its journal. Further
+    /// commits go on meanwhile.
+    pub(super) fn sync_wal(&self) -> Result<(), Error> {
         self.db
             .flush_wal(true)
-            .map_err(|error| self.fail(io::Error::other(error)))
+            .map_err(|error| self.record_failure(io::Error::other(error)))
     }
 
-    fn fail(&self, error: io::Error) -> Error {
-        self.failed
+    /// Makes all further commits fail. Returns the store's first failure, which may be an earlier
+    /// one than `error`.
+    fn record_failure(&self, error: io::Error) -> Error {
+        self.first_failure
             .get_or_init(|| write_error(&self.files.directory, error))
             .clone()
     }
 }
 
-/// What the failure of a write to the store in `path` means.
+/// Classifies the failure of a write to the store in `path`: a full disk, damage, or any other.
 pub(super) fn write_error(path: &Path, error: io::Error) -> Error {
     let path = path.to_path_buf();
     let reason = error.to_string();
+    // RocksDB passes the operating system's error on only as text.
+    if reason.contains("No space left") {
+        return Error::NoSpace { path, reason };
+    }
     match error.downcast::<rocksdb::Error>() {
-        _ if reason.contains("No space left") => Error::NoSpace { path, reason },
         // After a compaction has met a wrong checksum, RocksDB refuses all writes with that error.
         Ok(error) if shows_damage(&error) => Error::Damaged { path, reason },
         _ => Error::Io(reason),
@@ -138,84 +144,131 @@ pub(super) fn write_error(path: &Path, error: io::Error) -> Error {
 }
 
 impl Commit<'_> {
-    /// Puts a record that does not exist into the writer's blob file.
-    pub(super) fn put_in_file(
+    /// Appends a record to the writer's blob file, and stores its location. `key` must not be
+    /// stored yet. The other arguments are those of [`Appender::append`].
+    pub(super) fn put_in_blob_file(
         &mut self,
-        key: Key,
+        key: BlobKey,
         pieces: &[&[u8]],
         spare: &[u8],
         holes: &[Range<usize>],
     ) -> io::Result<()> {
-        let records = self
-            .records
-            .take()
-            .map_or_else(|| self.journal.appender(&self.disk.files), Ok)?;
-        let place = self
-            .records
-            .insert(records)
-            .append(&key.encode(), pieces, spare, holes)?;
-        self.put_place(key, place);
+        let appender = match &mut self.appender {
+            Some(appender) => appender,
+            None => self
+                .appender
+                .insert(self.journal.appender(&self.disk.files)?),
+        };
+        let location = appender.append(&key.encode(), pieces, spare, holes)?;
+        self.put_location(key, location);
         Ok(())
     }
 
-    /// Stores a record's place: under its key for readers, and in a list that a start reads without
-    /// the small entries.
-    pub(super) fn put_place(&mut self, key: Key, place: Place) {
+    /// Stores a record's location in the blob index, and twice in RocksDB: under the record's key,
+    /// for readers, and in the replicas' family, where a start can list all locations without
+    /// reading the small entries.
+    pub(super) fn put_location(&mut self, key: BlobKey, location: BlobLocation) {
         let db = &self.disk.db;
-        let encoded = key.encode();
-        for (family, key) in [
-            (replicas(db), keys::place(&encoded)),
-            (entries(db), encoded),
-        ] {
-            self.batch
-                .put_cf(family, &key, keys::encode_record(&key, &[&place.encode()]));
-        }
-        self.disk.places().insert(key, place);
+        let record_key = key.encode();
+        let copy_key = keys::location_copy(&record_key);
+        let payload = location.encode();
+
+        let copy_value = keys::encode_record(&copy_key, &[&payload]);
+        self.batch
+            .put_cf(replicas_family(db), &copy_key, copy_value);
+        let value = keys::encode_record(&record_key, &[&payload]);
+        self.batch.put_cf(entries_family(db), &record_key, value);
+
+        self.disk.blob_index().insert(key, location);
     }
 
-    /// Gives a record that upkeep has copied its new place, unless it was removed or replaced
+    /// Gives a record that upkeep has copied its new location, unless it was removed or replaced
     /// meanwhile.
-    pub(super) fn relocate(&mut self, key: Key, from: Place, to: Place) {
-        if self.disk.places().get(&key) == Some(from) {
-            // A single delete cancels only one put, so a key must be deleted before it is written
-            // again.
-            self.batch
-                .single_delete_cf(entries(&self.disk.db), key.encode());
-            self.batch
-                .single_delete_cf(replicas(&self.disk.db), keys::place(&key.encode()));
-            self.put_place(key, to);
+    pub(super) fn relocate(&mut self, key: BlobKey, from: BlobLocation, to: BlobLocation) {
+        assert_eq!(from.len, to.len, "a copy is as long as its original");
+        if self.disk.blob_index().get(&key) != Some(from) {
+            return;
         }
+
+        // A single delete cancels only one put, so a key must be deleted before it is written
+        // again.
+        let db = &self.disk.db;
+        let record_key = key.encode();
+        self.batch.single_delete_cf(entries_family(db), &record_key);
+        self.batch
+            .single_delete_cf(replicas_family(db), keys::location_copy(&record_key));
+        self.put_location(key, to);
     }
 
-    /// Takes the records from `first` to `last` off the list of places. The caller deletes their
-    /// keys.
-    pub(super) fn release(&mut self, first: &Key, last: &Key) {
-        let family = replicas(&self.disk.db);
-        let mut count = 0;
-        while let removed @ [_, ..] =
-            &{ self.disk.places().remove(first, last, RECORDS_PER_LOCK) }[..]
-        {
-            if count < REMOVED_SINGLY_MAX {
-                removed.iter().for_each(|key| {
-                    self.batch
-                        .single_delete_cf(family, keys::place(&key.encode()))
-                });
+    /// Removes the records from `first` to `last`, both included, from the blob index, and deletes
+    /// the copies of their locations. The caller deletes the records' own keys.
+    pub(super) fn forget_locations(&mut self, first: &BlobKey, last: &BlobKey) {
+        assert!(first <= last, "a range of keys ascends");
+        let family = replicas_family(&self.disk.db);
+
+        let mut removed_count = 0;
+        loop {
+            let removed = self.disk.blob_index().remove(first, last, RECORDS_PER_LOCK);
+            if removed.is_empty() {
+                break;
             }
-            count += removed.len() as u64;
+            if removed_count < REMOVED_SINGLY_MAX {
+                for key in &removed {
+                    self.batch
+                        .single_delete_cf(family, keys::location_copy(&key.encode()));
+                }
+            }
+            removed_count += removed.len() as u64;
         }
-        if count > REMOVED_SINGLY_MAX {
-            let end = [keys::place(&last.encode()), vec![0]].concat();
-            self.batch
-                .delete_range_cf(family, keys::place(&first.encode()), end);
+
+        // A range tombstone covers the copies that were too many to delete singly.
+        if removed_count > REMOVED_SINGLY_MAX {
+            let start = keys::location_copy(&first.encode());
+            // A tombstone excludes its end, so that is the least key after `last`.
+            let mut end = keys::location_copy(&last.encode());
+            end.push(0);
+            self.batch.delete_range_cf(family, start, end);
         }
     }
 
-    /// Gives another store's blob file a name in this one, and returns its number here.
-    pub(super) fn link(&mut self, file: &Path) -> io::Result<u32> {
+    /// Adds another store's blob file to this store by a hard link, and returns its number here.
+    pub(super) fn link_blob_file(&mut self, path: &Path) -> io::Result<u32> {
         let number = self.journal.take_odd_number();
-        let len = fs::metadata(file)?.len();
-        fs::hard_link(file, self.disk.files.path(number))?;
-        self.disk.places().complete(number, len);
+        let len = fs::metadata(path)?.len();
+        fs::hard_link(path, self.disk.files.path(number))?;
+        self.disk.blob_index().complete_file(number, len);
         Ok(number)
+    }
+
+    /// Syncs the commit's records and its journal as needed, and only then gives RocksDB the batch.
+    fn write(self, sync: bool) -> io::Result<()> {
+        let Self {
+            mut batch,
+            disk,
+            journal,
+            appender,
+        } = self;
+
+        let must_be_synced = sync || appender.is_some();
+        let durability = journal.prepare(&disk.db, &mut batch, appender, sync)?;
+        let is_synced = durability != Durability::Unsynced;
+        assert_eq!(
+            is_synced, must_be_synced,
+            "a write is synced on request, or for its records"
+        );
+
+        let mut options = WriteOptions::default();
+        options.set_sync(durability == Durability::NeedsWalSync);
+        disk.db
+            .write_opt(batch, &options)
+            .map_err(io::Error::other)?;
+        if is_synced {
+            journal.note_synced();
+        }
+
+        if journal.active_file_len() >= disk.file_len {
+            disk.rotate_blob_file(journal);
+        }
+        Ok(())
     }
 }

@@ -1,12 +1,14 @@
 //! The blob files, which hold large entries and shared bodies. They are append-only, and RocksDB
-//! has each record's [`Place`].
+//! has each record's [`BlobLocation`].
 //!
 //! ```text
 //! file   = record*                                    little-endian
 //! record = key_len:u8 value_len:u32 key value
-//! value  = crc:u32 guard_len:u32 guard payload guard guard_len:u32 parity         crc and parity as in `keys`
+//! value  = crc:u32 guard_len:u32 guard payload guard guard_len:u32 parity
 //! guard  = crc:u32 block_crc:u32* spare
 //! ```
+//!
+//! A value has the same checksum and parity as [those in RocksDB](crate::keys).
 //!
 //! The writer appends to the files with even numbers, which are also its [journal](crate::journal).
 //! Upkeep and rebuilds make those with odd numbers.
@@ -21,40 +23,54 @@ use std::io::{self, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::{Buf as _, Bytes};
+use parking_lot::Mutex;
 use warren_host::files::{evict, read_cached};
 
-use super::keys::{self, CRC_LEN};
-use super::{lock, parity};
+use super::keys::{self, CRC_LEN, Protection};
+use super::parity;
 
-/// RocksDB ignores a file whose name begins like this.
+/// The beginning of a blob file's name. It makes RocksDB ignore the file.
 const PREFIX: &str = "bodies-";
 pub(super) const SUFFIX: &str = ".blob";
-/// The bytes of a record before its key.
+/// The length of a record's `key_len` and `value_len`, which precede its key.
 pub(super) const HEADER_LEN: usize = 5;
+/// A guard has one checksum for each this many bytes of the payload.
 const BLOCK_LEN: usize = 1 << 10;
 /// The unit in which a device fails to read.
 pub(super) const PAGE_LEN: u32 = 4 << 10;
-const GUARD_LEN_LEN: usize = 4;
-/// The writer's latest files stay open and in the page cache. Older ones are read much later or
-/// never: they would displace other data, and touching a page for the first time is expensive on a
-/// virtual machine.
+/// The number of the writer's latest files that stay open and in the page cache. Older ones are
+/// read much later or never: they would displace other data, and touching a page for the first time
+/// is expensive on a virtual machine.
 const RECENT_FILES: usize = 8;
 
-/// Where a record's value lies.
+/// In a damage map: the byte lies in a block with the right checksum.
+const INTACT: u8 = 0;
+/// In a damage map: the byte lies in a block with a wrong checksum.
+pub(super) const DAMAGED: u8 = 1;
+
+/// Where a record's value lies in the blob files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct BlobLocation {
+    /// The number of the blob file.
     pub(super) file: u32,
+    /// The offset of the value in the file, after the record's header and key.
     pub(super) offset: u32,
+    /// The length of the value.
     pub(super) len: u32,
 }
 
-impl Place {
-    /// No entry is as short as this, so the length of a payload tells a place from an entry.
-    pub(super) const LEN: usize = 12;
+const _: () = assert!(
+    BlobLocation::LEN < keys::ENTRY_HEADER_LEN,
+    "the length of a payload tells a location from an entry"
+);
+
+impl BlobLocation {
+    /// The length of an encoded location. No entry is as short as this.
+    const LEN: usize = 12;
 
     pub(super) fn encode(self) -> Vec<u8> {
         [self.file, self.offset, self.len]
@@ -62,9 +78,12 @@ impl Place {
             .concat()
     }
 
+    /// Decodes a payload from RocksDB; `None` if it is no location, but the entry itself.
     pub(super) fn decode(mut payload: &[u8]) -> Option<Self> {
-        let is_place = payload.len() == Self::LEN;
-        is_place.then(|| Self {
+        if payload.len() != Self::LEN {
+            return None;
+        }
+        Some(Self {
             file: payload.get_u32_le(),
             offset: payload.get_u32_le(),
             len: payload.get_u32_le(),
@@ -73,18 +92,19 @@ impl Place {
 }
 
 /// The blob files of one directory.
-pub(super) struct Files {
+pub(super) struct BlobFiles {
     pub(super) directory: PathBuf,
+    /// The writer's latest files with their numbers, oldest first; at most [`RECENT_FILES`].
     recent: Mutex<VecDeque<(u32, Arc<File>)>>,
-    deletions: AtomicU64,
+    deletion_count: AtomicU64,
 }
 
-impl Files {
+impl BlobFiles {
     pub(super) fn new(directory: &Path) -> Self {
         Self {
             directory: directory.to_path_buf(),
             recent: Mutex::default(),
-            deletions: AtomicU64::new(0),
+            deletion_count: AtomicU64::new(0),
         }
     }
 
@@ -92,182 +112,214 @@ impl Files {
         self.directory.join(format!("{PREFIX}{number:06}{SUFFIX}"))
     }
 
-    /// The length of each file, by its number.
+    /// Lists the blob files in the directory: the length of each, by its number.
     pub(super) fn list(&self) -> io::Result<BTreeMap<u32, u64>> {
         let mut lens = BTreeMap::new();
         for file in fs::read_dir(&self.directory)? {
             let file = file?;
-            let number = |name: &str| {
-                name.strip_prefix(PREFIX)?
-                    .strip_suffix(SUFFIX)?
-                    .parse()
-                    .ok()
-            };
-            if let Some(number) = file.file_name().to_str().and_then(number) {
+            if let Some(number) = file.file_name().to_str().and_then(parse_file_number) {
                 lens.insert(number, file.metadata()?.len());
             }
         }
         Ok(lens)
     }
 
+    /// Makes the names of newly created or linked files durable.
     pub(super) fn sync_directory(&self) -> io::Result<()> {
         File::open(&self.directory)?.sync_all()
     }
 
-    /// Opens the writer's next file, which exists and is empty.
-    pub(super) fn open_next(&self, number: u32) -> io::Result<Arc<File>> {
+    /// Opens the writer's next file, which exists and is empty, and keeps it open for readers. The
+    /// oldest such file is dropped from the page cache.
+    pub(super) fn open_for_appending(&self, number: u32) -> io::Result<Arc<File>> {
         let path = self.path(number);
-        let mut options = File::options();
-        let named = |error: io::Error| {
-            io::Error::new(
-                error.kind(),
-                format!("cannot open {}: {error}", path.display()),
-            )
+        let file = match File::options().read(true).append(true).open(&path) {
+            Ok(file) => Arc::new(file),
+            Err(error) => {
+                let reason = format!("cannot open {}: {error}", path.display());
+                return Err(io::Error::new(error.kind(), reason));
+            }
         };
-        let file = Arc::new(options.read(true).append(true).open(&path).map_err(named)?);
-        let mut recent = lock(&self.recent);
+
+        let mut recent = self.recent.lock();
         recent.push_back((number, file.clone()));
-        let oldest = (recent.len() > RECENT_FILES).then(|| recent.pop_front());
-        drop(recent);
-        if let Some((_, oldest)) = oldest.flatten() {
+        if recent.len() > RECENT_FILES
+            && let Some((_, oldest)) = recent.pop_front()
+        {
+            // Readers need not wait for the system call.
+            drop(recent);
             evict(&oldest);
         }
         Ok(file)
     }
 
-    /// Reads a value. What lies beyond the file's end reads as zeros. Unless it `may_wait`, a read
-    /// that needs the disk fails.
-    pub(super) fn read(&self, place: Place, may_wait: bool) -> io::Result<Vec<u8>> {
-        let recent = lock(&self.recent)
-            .iter()
-            .find(|(number, _)| *number == place.file)
-            .map(|(_, file)| file.clone());
-        let file = match recent {
+    /// The open handle of a file, if it is one of the writer's latest.
+    fn recent_file(&self, number: u32) -> Option<Arc<File>> {
+        let recent = self.recent.lock();
+        let (_, file) = recent.iter().find(|(other, _)| *other == number)?;
+        Some(file.clone())
+    }
+
+    /// Reads a value, without verifying it. What lies beyond the file's end reads as zeros.
+    pub(super) fn read(&self, location: BlobLocation) -> io::Result<Vec<u8>> {
+        let file = match self.recent_file(location.file) {
             Some(file) => file,
-            None if may_wait => File::open(self.path(place.file))?.into(),
-            None => return Err(io::ErrorKind::WouldBlock.into()),
+            None => Arc::new(File::open(self.path(location.file))?),
         };
-        let mut value = vec![0; place.len as usize];
-        let offset = u64::from(place.offset);
-        if !may_wait {
-            let len = read_cached(&file, &mut value, offset)?;
-            return if len == value.len() {
-                Ok(value)
-            } else {
-                Err(io::ErrorKind::WouldBlock.into())
-            };
-        }
-        match file.read_exact_at(&mut value, offset) {
+        let mut value = vec![0; location.len as usize];
+        match file.read_exact_at(&mut value, location.offset.into()) {
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
             _ => Ok(value),
         }
     }
 
-    /// Reads a value page by page. What the device cannot read is zeros.
-    pub(super) fn read_pages(&self, place: Place) -> Vec<u8> {
+    /// Reads a value, without verifying it and without waiting for the disk.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::WouldBlock`] unless the file is open and has the whole value in the page
+    /// cache.
+    pub(super) fn read_from_page_cache(&self, location: BlobLocation) -> io::Result<Vec<u8>> {
+        let Some(file) = self.recent_file(location.file) else {
+            return Err(io::ErrorKind::WouldBlock.into());
+        };
+        let mut value = vec![0; location.len as usize];
+        let read_len = read_cached(&file, &mut value, location.offset.into())?;
+        if read_len != value.len() {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        Ok(value)
+    }
+
+    /// Reads a value page by page. A page that the device cannot read is filled with zeros.
+    pub(super) fn read_readable_pages(&self, location: BlobLocation) -> Vec<u8> {
         let mut value = Vec::new();
-        let end = place.offset + place.len;
-        while let offset = place.offset + value.len() as u32
-            && offset < end
-        {
+        let end = location.offset + location.len;
+        let mut offset = location.offset;
+        while offset < end {
             let len = (PAGE_LEN - offset % PAGE_LEN).min(end - offset);
-            value.extend(
-                self.read(
-                    Place {
-                        offset,
-                        len,
-                        ..place
-                    },
-                    true,
-                )
-                .unwrap_or_else(|_| vec![0; len as usize]),
-            );
+            match self.read(BlobLocation {
+                offset,
+                len,
+                ..location
+            }) {
+                Ok(page) => value.extend(page),
+                Err(_) => value.resize(value.len() + len as usize, 0),
+            }
+            offset += len;
         }
         value
     }
 
+    /// Deletes a file. Neither RocksDB nor a journal that recovery needs may refer to it any more.
     pub(super) fn delete(&self, number: u32) -> io::Result<()> {
-        self.deletions.fetch_add(1, Ordering::SeqCst);
+        self.deletion_count.fetch_add(1, Ordering::SeqCst);
         // An open file would keep its blocks.
-        lock(&self.recent).retain(|(recent, _)| *recent != number);
+        self.recent.lock().retain(|(other, _)| *other != number);
         fs::remove_file(self.path(number))
     }
 
-    /// Changes before any file is deleted.
-    pub(super) fn deletions(&self) -> u64 {
-        self.deletions.load(Ordering::SeqCst)
+    /// The number of deletions that have begun. If it is the same before and after a read, no
+    /// deletion has begun during the read.
+    pub(super) fn deletion_count(&self) -> u64 {
+        self.deletion_count.load(Ordering::SeqCst)
     }
 }
 
-/// Appends records to a file.
+/// The number in the name of a blob file; `None` for any other name.
+fn parse_file_number(name: &str) -> Option<u32> {
+    name.strip_prefix(PREFIX)?
+        .strip_suffix(SUFFIX)?
+        .parse()
+        .ok()
+}
+
+/// Appends records to a blob file, through a buffer.
 pub(super) struct Appender<W: Write> {
     out: io::BufWriter<W>,
-    number: u32,
-    pub(super) len: u32,
+    file_number: u32,
+    /// The length of the file, including what is still buffered.
+    file_len: u32,
 }
 
 impl<W: Write> Appender<W> {
-    /// A longer piece goes to the kernel without a copy.
+    /// The size of the buffer. A longer piece goes to the kernel without a copy.
     const BUFFER_LEN: usize = 64 << 10;
 
-    /// For the file with this number, which has `len` bytes.
-    pub(super) fn new(file: W, number: u32, len: u32) -> Self {
+    /// Begins to append to `file`, which has this number and already has `file_len` bytes.
+    pub(super) fn new(file: W, file_number: u32, file_len: u32) -> Self {
         Self {
             out: io::BufWriter::with_capacity(Self::BUFFER_LEN, file),
-            number,
-            len,
+            file_number,
+            file_len,
         }
     }
 
-    /// Appends a record whose payload consists of `pieces`, with `spare` in its guards. If the
-    /// payload has `holes`, the record and the blocks in those get wrong checksums, as if they had
-    /// been damaged here.
+    /// The length that the file has after [`Appender::finish`].
+    pub(super) fn file_len(&self) -> u32 {
+        self.file_len
+    }
+
+    /// Appends a record whose payload consists of `pieces`, with `spare` in its guards.
+    ///
+    /// If the payload has `holes`, the record and the blocks in those get wrong checksums, as if
+    /// they had been damaged here.
     pub(super) fn append(
         &mut self,
         key: &[u8],
         pieces: &[&[u8]],
         spare: &[u8],
         holes: &[Range<usize>],
-    ) -> io::Result<Place> {
+    ) -> io::Result<BlobLocation> {
         let mut block_crcs = block_crcs(key, pieces);
-        for block in BTreeSet::from_iter(
-            holes
-                .iter()
-                .flat_map(|hole| hole.start / BLOCK_LEN..hole.end.div_ceil(BLOCK_LEN)),
-        ) {
+        let damaged_blocks: BTreeSet<usize> = holes
+            .iter()
+            .flat_map(|hole| hole.start / BLOCK_LEN..hole.end.div_ceil(BLOCK_LEN))
+            .collect();
+        for block in damaged_blocks {
             block_crcs[block * CRC_LEN] ^= u8::MAX;
         }
-        let guard = [
-            &keys::checksum(key, [&block_crcs[..], spare]).to_le_bytes(),
-            &block_crcs[..],
-            spare,
-        ];
-        let guard_len = (keys::total_len(&guard) as u32).to_le_bytes();
-        let pieces = [&[&guard_len[..]], &guard[..], pieces, &guard, &[&guard_len]].concat();
-        let (crc, parity) = keys::seal(key, &pieces);
-        let crc = crc.map(|byte| if holes.is_empty() { byte } else { !byte });
-        self.append_value(key, &[&[&crc[..]], &pieces[..], &[&parity]].concat())
+
+        let guard_crc = keys::checksum(key, [block_crcs.as_slice(), spare]).to_le_bytes();
+        let guard: &[&[u8]] = &[&guard_crc, &block_crcs, spare];
+        let guard_len = (keys::total_len(guard) as u32).to_le_bytes();
+        let guard_len_field: &[&[u8]] = &[&guard_len];
+        let guarded_payload = [guard_len_field, guard, pieces, guard, guard_len_field].concat();
+
+        let mut protection = Protection::compute(key, &guarded_payload);
+        if !holes.is_empty() {
+            protection.crc = protection.crc.map(|byte| !byte);
+        }
+        self.append_value(key, &protection.surround(&guarded_payload))
     }
 
-    /// Appends a record whose whole value consists of `pieces`.
-    pub(super) fn append_value(&mut self, key: &[u8], pieces: &[&[u8]]) -> io::Result<Place> {
-        let offset = self.len as usize + HEADER_LEN + key.len();
-        let len = keys::total_len(pieces);
-        self.len = u32::try_from(offset + len).map_err(|_| io::ErrorKind::FileTooLarge)?;
-        for piece in [&[key.len() as u8][..], &(len as u32).to_le_bytes(), key]
-            .iter()
-            .chain(pieces)
-        {
+    /// Appends a record whose value, with its checksum, guards and parity, consists of `pieces`.
+    pub(super) fn append_value(
+        &mut self,
+        key: &[u8],
+        pieces: &[&[u8]],
+    ) -> io::Result<BlobLocation> {
+        let key_len = u8::try_from(key.len()).expect("the store's keys are shorter than 256 bytes");
+        let value_offset = self.file_len as usize + HEADER_LEN + key.len();
+        let value_len = keys::total_len(pieces);
+        // With this check, the casts below lose nothing.
+        self.file_len =
+            u32::try_from(value_offset + value_len).map_err(|_| io::ErrorKind::FileTooLarge)?;
+
+        self.out.write_all(&[key_len])?;
+        self.out.write_all(&(value_len as u32).to_le_bytes())?;
+        self.out.write_all(key)?;
+        for piece in pieces {
             self.out.write_all(piece)?;
         }
-        Ok(Place {
-            file: self.number,
-            offset: offset as u32,
-            len: len as u32,
+
+        Ok(BlobLocation {
+            file: self.file_number,
+            offset: value_offset as u32,
+            len: value_len as u32,
         })
     }
 
-    /// Writes what is buffered, and returns the file.
+    /// Writes what is buffered, and returns the file. The caller syncs it.
     pub(super) fn finish(self) -> io::Result<W> {
         self.out
             .into_inner()
@@ -275,86 +327,140 @@ impl<W: Write> Appender<W> {
     }
 }
 
-/// The key and the value of the record with this header, which are at the start of `rest` if its
-/// lengths are possible.
-pub(super) fn record(header: [u8; HEADER_LEN], mut rest: &[u8]) -> Option<(&[u8], &[u8])> {
-    let [key_len, len @ ..] = header;
-    Some((
-        rest.split_off(..key_len as usize)?,
-        rest.split_off(..u32::from_le_bytes(len) as usize)?,
-    ))
+/// Takes a record's key and value from the bytes that follow its `header`. `None` if those are
+/// fewer than the header says. Verifies nothing.
+pub(super) fn split_record(
+    header: [u8; HEADER_LEN],
+    mut after_header: &[u8],
+) -> Option<(&[u8], &[u8])> {
+    let [key_len, value_len @ ..] = header;
+    let key = after_header.split_off(..usize::from(key_len))?;
+    let value = after_header.split_off(..u32::from_le_bytes(value_len) as usize)?;
+    Some((key, value))
 }
 
-/// A value's first guard, its payload and its second guard, by the length at its start or at its
-/// end. Verifies nothing.
-fn split(value: &[u8], is_by_end: bool) -> Option<[&[u8]; 3]> {
-    let data = value.get(CRC_LEN..)?;
-    let (first_len, rest) =
-        data[..parity::data_len(data.len())?].split_first_chunk::<GUARD_LEN_LEN>()?;
-    let (mut rest, last_len) = rest.split_last_chunk()?;
-    let len = u32::from_le_bytes(*if is_by_end { last_len } else { first_len }) as usize;
-    let first = rest.split_off(..len)?;
-    let (payload, second) = rest.split_at(rest.len().checked_sub(len)?);
-    Some([first, payload, second])
+/// One of the two guards of a value.
+#[derive(Clone, Copy)]
+enum GuardSide {
+    Front,
+    Back,
 }
 
-/// The payload of an intact value.
+/// The payload of a value, and one of its guards.
+struct GuardedPayload<'a> {
+    guard: &'a [u8],
+    payload: &'a [u8],
+}
+
+/// Finds the payload and the guard on one `side` of a value, using only the length on that side.
+/// `None` if that length is impossible. Verifies no checksum.
+fn split_value(value: &[u8], side: GuardSide) -> Option<GuardedPayload<'_>> {
+    let after_crc = value.get(CRC_LEN..)?;
+    let without_parity = &after_crc[..parity::data_len(after_crc.len())?];
+    let (front_len, after_front_len) = without_parity.split_first_chunk()?;
+    let (between_lens, back_len) = after_front_len.split_last_chunk()?;
+
+    let guard_len = match side {
+        GuardSide::Front => u32::from_le_bytes(*front_len) as usize,
+        GuardSide::Back => u32::from_le_bytes(*back_len) as usize,
+    };
+    let (front_guard, after_front_guard) = between_lens.split_at_checked(guard_len)?;
+    let payload_len = after_front_guard.len().checked_sub(guard_len)?;
+    let (payload, back_guard) = after_front_guard.split_at(payload_len);
+
+    let guard = match side {
+        GuardSide::Front => front_guard,
+        GuardSide::Back => back_guard,
+    };
+    Some(GuardedPayload { guard, payload })
+}
+
+/// The payload of a blob file's value, which the caller has verified.
 pub(super) fn payload(value: &[u8]) -> &[u8] {
-    split(value, false).map_or(&[], |[_, payload, _]| payload)
+    split_value(value, GuardSide::Front).map_or(&[], |parts| parts.payload)
 }
 
-/// A payload that may be damaged.
-pub(super) struct Inspected {
+/// A payload that may be damaged, with what is known about the damage.
+pub(super) struct InspectedPayload {
     pub(super) payload: Bytes,
-    /// For each of its bytes: 1 if its block is damaged, and otherwise 0.
-    pub(super) damage: Bytes,
-    /// From an intact guard, unless the whole value is intact.
+    /// One byte for each byte of the payload: [`DAMAGED`] or [`INTACT`].
+    pub(super) damage_map: Bytes,
+    /// The spare bytes from an intact guard; `None` if the whole value is intact.
     pub(super) spare: Option<Bytes>,
 }
 
-/// Finds out what is left of a corrupt value. `None` if neither guard is.
-pub(super) fn inspect(key: &[u8], value: &Bytes) -> Option<Inspected> {
-    [false, true].into_iter().find_map(|is_by_end| {
-        let [first, payload, second] = split(value, is_by_end)?;
-        let mut guard = if is_by_end { second } else { first };
-        guard
-            .try_get_u32_le()
-            .ok()
-            .filter(|crc| *crc == keys::checksum(key, [guard]))?;
-        let actual = block_crcs(key, &[payload]);
-        let blocks = actual
-            .chunks(CRC_LEN)
-            .zip(guard.split_off(..actual.len())?.chunks(CRC_LEN));
-        let damage = blocks
-            .flat_map(|(actual, stored)| [u8::from(actual != stored); BLOCK_LEN])
-            .take(payload.len());
-        Some(Inspected {
-            payload: value.slice_ref(payload),
-            damage: damage.collect(),
-            spare: Some(value.slice_ref(guard)),
-        })
+impl InspectedPayload {
+    /// A copy of a payload that has no damage.
+    pub(super) fn intact(payload: &[u8]) -> Self {
+        Self {
+            payload: Bytes::copy_from_slice(payload),
+            damage_map: vec![INTACT; payload.len()].into(),
+            spare: None,
+        }
+    }
+}
+
+/// Finds out which blocks of a corrupt value are intact. `None` if both guards are damaged.
+pub(super) fn inspect_corrupt_value(key: &[u8], value: &Bytes) -> Option<InspectedPayload> {
+    inspect_with_guard(key, value, GuardSide::Front)
+        .or_else(|| inspect_with_guard(key, value, GuardSide::Back))
+}
+
+/// Checks a value's blocks against the guard on one `side`. `None` if that guard is damaged.
+fn inspect_with_guard(key: &[u8], value: &Bytes, side: GuardSide) -> Option<InspectedPayload> {
+    let GuardedPayload { mut guard, payload } = split_value(value, side)?;
+    let guard_crc = guard.try_get_u32_le().ok()?;
+    if guard_crc != keys::checksum(key, [guard]) {
+        return None;
+    }
+
+    let actual_crcs = block_crcs(key, &[payload]);
+    let (stored_crcs, spare) = guard.split_at_checked(actual_crcs.len())?;
+    let mut damage_map = Vec::new();
+    for (actual, stored) in actual_crcs.chunks(CRC_LEN).zip(stored_crcs.chunks(CRC_LEN)) {
+        let condition = if actual == stored { INTACT } else { DAMAGED };
+        damage_map.extend([condition; BLOCK_LEN]);
+    }
+    assert!(
+        damage_map.len() >= payload.len(),
+        "each block of a payload has a checksum"
+    );
+    damage_map.truncate(payload.len());
+
+    Some(InspectedPayload {
+        payload: value.slice_ref(payload),
+        damage_map: damage_map.into(),
+        spare: Some(value.slice_ref(spare)),
     })
 }
 
-/// Each checksum also depends on the key and on the block's number, so it fails for a block in the
-/// wrong place.
+/// The concatenated checksums of the blocks of the payload that consists of `pieces`.
+///
+/// Each checksum also depends on the key and on the block's offset, so it fails for a block that
+/// lies in the wrong place.
 fn block_crcs(key: &[u8], pieces: &[&[u8]]) -> Vec<u8> {
     let seed = crc32fast::hash(key);
-    let len = keys::total_len(pieces);
-    let mut crcs = Vec::with_capacity(len.div_ceil(BLOCK_LEN) * CRC_LEN);
-    let mut done = 0;
-    let mut crc = crc32fast::Hasher::new_with_initial(seed);
+    let payload_len = keys::total_len(pieces);
+    let crcs_len = payload_len.div_ceil(BLOCK_LEN) * CRC_LEN;
+
+    let mut crcs = Vec::with_capacity(crcs_len);
+    let mut offset = 0;
+    let mut hasher = crc32fast::Hasher::new_with_initial(seed);
     for mut piece in pieces.iter().copied() {
-        while let Some(part @ [_, ..]) =
-            piece.split_off(..piece.len().min(BLOCK_LEN - done % BLOCK_LEN))
-        {
-            crc.update(part);
-            done += part.len();
-            if done % BLOCK_LEN == 0 || done == len {
-                let next = crc32fast::Hasher::new_with_initial(seed ^ done as u32);
-                crcs.extend(std::mem::replace(&mut crc, next).finalize().to_le_bytes());
+        while !piece.is_empty() {
+            let left_in_block = BLOCK_LEN - offset % BLOCK_LEN;
+            let (part, after_part) = piece.split_at(piece.len().min(left_in_block));
+            hasher.update(part);
+            offset += part.len();
+            piece = after_part;
+
+            let is_block_complete = offset % BLOCK_LEN == 0 || offset == payload_len;
+            if is_block_complete {
+                crcs.extend(hasher.finalize().to_le_bytes());
+                hasher = crc32fast::Hasher::new_with_initial(seed ^ offset as u32);
             }
         }
     }
+    assert_eq!(crcs.len(), crcs_len, "each block has one checksum");
     crcs
 }

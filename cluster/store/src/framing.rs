@@ -1,9 +1,9 @@
 //! The format that RocksDB's manifest and its write-ahead log share.
 //!
 //! ```text
-//! file   = block*                                 of 32 KiB; an end that is too short for a header is padding
+//! file   = block*                          of 32 KiB; an end too short for a header is padding
 //! block  = record*
-//! record = crc:u32 len:u16 kind:u8 data           little-endian; the checksum covers kind and data
+//! record = crc:u32 len:u16 kind:u8 data    little-endian; the checksum covers kind and data
 //! ```
 
 pub(super) const BLOCK_LEN: usize = 32 << 10;

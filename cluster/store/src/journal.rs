@@ -17,7 +17,7 @@
 //! - Each batch has a [`Mark`] with the next number.
 //! - A write that is reported as synced is in a synced journal or in the synced part of the
 //!   write-ahead log, as are all writes before it.
-//! - RocksDB only gets the place of a record that is synced.
+//! - RocksDB only gets the location of a record that is synced.
 //! - A journal in the ring is only overwritten after a later sync of the write-ahead log.
 
 use std::fs::File;
@@ -30,35 +30,40 @@ use std::sync::Arc;
 use bytes::BufMut as _;
 use rocksdb::{DB, WriteBatch};
 
-use super::files::{Appender, Files};
+use super::files::{Appender, BlobFiles};
 use super::mark::{Mark, StoreId};
-use super::{entries, keys, replicas};
+use super::{entries_family, keys, replicas_family};
 
 /// The name of the file with the number of the last synced write: `number:u64 complement:u64`,
 /// little-endian. The file itself is never synced, so it can lag after a power cut.
 pub(super) const SYNCED: &str = "SYNCED";
 /// The name of the ring, which has records as a blob file does.
 pub(super) const RING: &str = "JOURNAL";
-/// A longer journal does not go into the ring: writing it twice would cost more than that saves.
+/// The longest journal that goes into the ring. Writing a longer one twice would cost more than the
+/// cheaper sync saves.
 const RING_JOURNAL_LEN_MAX: usize = 64 << 10;
-/// Writing a longer journal takes about as long as a second sync, which then takes its place.
+/// The longest journal that is written at all. A longer one would take about as long as a sync of
+/// the write-ahead log, which is then made instead.
 const JOURNAL_LEN_MAX: usize = 1 << 20;
-/// The writer creates this many files at a time, with one sync of the directory.
+/// The writer creates this many blob files at a time, with one sync of the directory.
 const FILES_AHEAD: u32 = 8;
+/// The distance between the numbers of two successive files: the writer's are even, others odd.
+const FILE_NUMBER_STEP: u32 = 2;
 
-/// The writer's state.
+/// The state of the store's writer: it numbers the writes, and keeps what the next journal needs.
 pub(super) struct Journal {
-    /// The mark of the next write.
-    next: Mark,
-    /// The blob file that `next` names, once it has records.
-    file: Option<Arc<File>>,
-    /// The even numbers below this one are those of files that are durably created.
+    /// The mark of the next write. Its `file` is even, and its `offset` is that file's length.
+    next_mark: Mark,
+    /// The blob file that `next_mark` names, once it has records.
+    open_file: Option<Arc<File>>,
+    /// The writer's files with numbers below this one are durably created.
     created_end: u32,
     /// The odd number that the next file of upkeep or of a rebuild gets.
-    next_odd: u32,
-    /// The batches since the last sync, as a journal has them. `None` if the next sync is to be of
-    /// the write-ahead log.
-    unsynced: Option<Vec<u8>>,
+    next_odd_number: u32,
+    /// The batches since the last sync, encoded as in a journal. `None` if the next sync must be
+    /// one of the write-ahead log.
+    unsynced_batches: Option<Vec<u8>>,
+    /// The file [`SYNCED`].
     synced_file: File,
     ring: File,
     ring_len: u64,
@@ -66,48 +71,48 @@ pub(super) struct Journal {
     ring_offset: u64,
 }
 
-/// What is left to do for a write that [`Journal::prepare`] has seen.
+/// How durable a write is after [`Journal::prepare`], before RocksDB has got it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Prepared {
-    /// Nobody has asked for a sync.
+pub(super) enum Durability {
+    /// The write is not durable, and nobody has asked for a sync.
     Unsynced,
     /// A journal has made the write durable.
     Journaled,
     /// The write is durable once the write-ahead log is synced with it.
-    NeedsLogSync,
+    NeedsWalSync,
 }
 
 impl Journal {
-    /// Goes on after the write with the mark `last`, in files with numbers above `file_max`, and
-    /// with a ring of `ring_len` bytes. A new store has no last write.
+    /// Prepares for the writes after `last_write`, which is `None` in a new store. They go to blob
+    /// files with numbers above `highest_file`, and to a ring of `ring_len` bytes.
     pub(super) fn open(
-        files: &Files,
-        last: Option<Mark>,
-        file_max: u32,
+        files: &BlobFiles,
+        last_write: Option<Mark>,
+        highest_file: u32,
         ring_len: u64,
     ) -> io::Result<Self> {
         let synced_file = open_for_overwriting(&files.directory.join(SYNCED))?;
         let ring = open_for_overwriting(&files.directory.join(RING))?;
         files.sync_directory()?;
 
-        let last = last.unwrap_or_else(|| Mark {
+        let last_write = last_write.unwrap_or_else(|| Mark {
             store_id: random_store_id(),
             ..Mark::default()
         });
-        let file = next_file_after(file_max.max(last.file));
+        let file = next_file_after(highest_file.max(last_write.file));
         Ok(Self {
-            next: Mark {
-                number: last.number + 1,
+            next_mark: Mark {
+                number: last_write.number + 1,
                 file,
                 offset: 0,
-                ..last
+                ..last_write
             },
-            file: None,
+            open_file: None,
             created_end: file,
-            next_odd: file + 1,
+            next_odd_number: file + 1,
             // What recovery has replayed must be synced in the write-ahead log before the ring is
             // overwritten.
-            unsynced: None,
+            unsynced_batches: None,
             synced_file,
             ring,
             ring_len,
@@ -115,138 +120,174 @@ impl Journal {
         })
     }
 
+    /// Allocates the number for a blob file that upkeep or a rebuild adds.
     pub(super) fn take_odd_number(&mut self) -> u32 {
-        let number = self.next_odd;
-        self.next_odd += 2;
+        let number = self.next_odd_number;
+        assert!(
+            !is_writers_file(number),
+            "only the writer's files have even numbers"
+        );
+        self.next_odd_number += FILE_NUMBER_STEP;
         number
     }
 
-    /// The number and the length of the file that the writer appends to.
-    pub(super) fn position(&self) -> (u32, u64) {
-        (self.next.file, self.next.offset.into())
+    /// The number of the blob file that the writer appends to.
+    pub(super) fn active_file(&self) -> u32 {
+        self.next_mark.file
     }
 
-    /// Makes the next records go to a new file.
-    pub(super) fn end_file(&mut self) {
-        self.file = None;
-        self.next.file += 2;
-        self.next.offset = 0;
+    /// The length in bytes of the blob file that the writer appends to.
+    pub(super) fn active_file_len(&self) -> u64 {
+        self.next_mark.offset.into()
     }
 
-    /// Begins the records of the next write.
-    pub(super) fn appender(&mut self, files: &Files) -> io::Result<Appender<Arc<File>>> {
-        let number = self.next.file;
+    /// Makes the next records go to a new blob file.
+    pub(super) fn switch_to_next_file(&mut self) {
+        self.open_file = None;
+        self.next_mark.file += FILE_NUMBER_STEP;
+        self.next_mark.offset = 0;
+    }
+
+    /// Returns the appender for the records of the next write. Creates and opens the blob file if
+    /// necessary.
+    pub(super) fn appender(&mut self, files: &BlobFiles) -> io::Result<Appender<Arc<File>>> {
+        let number = self.next_mark.file;
+        assert!(
+            is_writers_file(number),
+            "recovery looks for journals only in even files"
+        );
+
         if number >= self.created_end {
-            self.created_end = number + 2 * FILES_AHEAD;
-            for new in (number..self.created_end).step_by(2) {
-                File::create_new(files.path(new))?;
+            self.created_end = number + FILE_NUMBER_STEP * FILES_AHEAD;
+            for new_number in (number..self.created_end).step_by(FILE_NUMBER_STEP as usize) {
+                File::create_new(files.path(new_number))?;
             }
             files.sync_directory()?;
             // This write syncs the write-ahead log too, which bounds the files that a start has to
             // replay.
-            self.unsynced = None;
+            self.unsynced_batches = None;
         }
 
-        let file = match self.file.take() {
-            Some(file) => file,
-            None => files.open_next(number)?,
+        let file = match &self.open_file {
+            Some(file) => file.clone(),
+            None => {
+                assert_eq!(
+                    self.next_mark.offset, 0,
+                    "a file that was not opened yet is empty"
+                );
+                files.open_for_appending(number)?
+            }
         };
-        self.file = Some(file.clone());
-        Ok(Appender::new(file, number, self.next.offset))
+        self.open_file = Some(file.clone());
+        Ok(Appender::new(file, number, self.next_mark.offset))
     }
 
-    /// Marks `batch` as the next write, and syncs its `records`. A write with records is synced
-    /// even without `sync`.
+    /// Adds the next write's mark to `batch`, and syncs its `records` and its journal as needed. A
+    /// write with records is synced even without `sync`.
+    ///
+    /// The caller then gives RocksDB the batch, and calls [`Journal::note_synced`] unless the write
+    /// is [`Durability::Unsynced`].
     pub(super) fn prepare(
         &mut self,
         db: &DB,
         batch: &mut WriteBatch,
         records: Option<Appender<Arc<File>>>,
         sync: bool,
-    ) -> io::Result<Prepared> {
-        let mark = self.next.encode();
-        batch.put_cf(replicas(db), keys::MARK, &mark);
-        batch.put_cf(entries(db), keys::copy(&keys::MARK), &mark);
-        self.next.number += 1;
+    ) -> io::Result<Durability> {
+        let mark = self.next_mark.encode();
+        batch.put_cf(replicas_family(db), keys::MARK, &mark);
+        batch.put_cf(entries_family(db), keys::second_copy(&keys::MARK), &mark);
+        self.next_mark.number += 1;
 
-        if let Some(unsynced) = &mut self.unsynced {
-            if unsynced.len() + batch.size_in_bytes() > JOURNAL_LEN_MAX {
-                self.unsynced = None;
+        if let Some(batches) = &mut self.unsynced_batches {
+            if batches.len() + batch.size_in_bytes() > JOURNAL_LEN_MAX {
+                self.unsynced_batches = None;
             } else {
-                put_batch(unsynced, batch.data());
+                put_batch(batches, batch.data());
             }
         }
 
         match records {
             Some(records) => self.sync_blob_file(records),
             None if sync => self.sync_ring(),
-            None => Ok(Prepared::Unsynced),
+            None => Ok(Durability::Unsynced),
         }
     }
 
     /// Appends the journal, if there is one, to `records`, and makes both durable.
-    fn sync_blob_file(&mut self, mut records: Appender<Arc<File>>) -> io::Result<Prepared> {
-        let mut prepared = Prepared::NeedsLogSync;
-        if let Some(unsynced) = &self.unsynced {
-            append(
-                &mut records,
-                &self.next.store_id,
-                self.next.synced + 1,
-                unsynced,
-            )?;
-            prepared = Prepared::Journaled;
-        }
-        self.next.offset = records.len;
+    fn sync_blob_file(&mut self, mut records: Appender<Arc<File>>) -> io::Result<Durability> {
+        assert!(
+            records.file_len() > self.next_mark.offset,
+            "the write has appended a record"
+        );
+
+        let durability = match &self.unsynced_batches {
+            Some(batches) => {
+                self.append_journal(&mut records, batches)?;
+                Durability::Journaled
+            }
+            None => Durability::NeedsWalSync,
+        };
+        self.next_mark.offset = records.file_len();
         let file = records.finish()?;
         file.sync_data()?;
 
-        // Otherwise the places of these records would be wrong.
+        // If the file is gone or has another length, the locations of these records are wrong.
         let metadata = file.metadata()?;
-        if metadata.nlink() == 0 || metadata.len() != u64::from(self.next.offset) {
-            let number = self.next.file;
+        if metadata.nlink() == 0 || metadata.len() != self.active_file_len() {
+            let number = self.next_mark.file;
             return Err(io::Error::other(format!(
                 "something else has changed or deleted blob file {number}"
             )));
         }
-        Ok(prepared)
+        Ok(durability)
     }
 
-    /// Makes the journal durable in the ring, if it fits.
-    fn sync_ring(&mut self) -> io::Result<Prepared> {
-        if let Some(unsynced) = &self.unsynced
-            && unsynced.len() <= RING_JOURNAL_LEN_MAX
+    /// Makes the journal durable in the ring, if there is one and it fits.
+    fn sync_ring(&mut self) -> io::Result<Durability> {
+        assert!(
+            self.ring_offset <= self.ring_len,
+            "no journal reaches beyond the ring"
+        );
+
+        if let Some(batches) = &self.unsynced_batches
+            && batches.len() <= RING_JOURNAL_LEN_MAX
         {
-            let mut record = Appender::new(Vec::new(), 0, 0);
-            append(
-                &mut record,
-                &self.next.store_id,
-                self.next.synced + 1,
-                unsynced,
-            )?;
-            let record = record.finish()?;
+            let mut encoder = Appender::new(Vec::new(), 0, 0);
+            self.append_journal(&mut encoder, batches)?;
+            let record = encoder.finish()?;
 
             let end = self.ring_offset + record.len() as u64;
             if end <= self.ring_len {
                 self.ring.write_all_at(&record, self.ring_offset)?;
                 self.ring.sync_data()?;
                 self.ring_offset = end;
-                return Ok(Prepared::Journaled);
+                return Ok(Durability::Journaled);
             }
         }
 
         // After the sync of the write-ahead log, no journal in the ring is needed.
         self.ring_offset = 0;
-        Ok(Prepared::NeedsLogSync)
+        Ok(Durability::NeedsWalSync)
     }
 
-    /// Records that all writes so far are durable.
-    pub(super) fn synced(&mut self) {
-        let last = self.next.number - 1;
-        assert!(last > self.next.synced, "each sync is that of a new write");
-        self.next.synced = last;
-        self.unsynced.get_or_insert_default().clear();
+    /// Appends a journal with `batches`, which are those of all writes since the last sync.
+    fn append_journal(&self, out: &mut Appender<impl io::Write>, batches: &[u8]) -> io::Result<()> {
+        let first_unsynced = self.next_mark.synced + 1;
+        append(out, &self.next_mark.store_id, first_unsynced, batches)
+    }
 
-        let content = [last.to_le_bytes(), (!last).to_le_bytes()];
+    /// Records that all writes so far are durable, and begins the next journal.
+    pub(super) fn note_synced(&mut self) {
+        let last_write = self.next_mark.number - 1;
+        assert!(
+            last_write > self.next_mark.synced,
+            "each sync is that of a new write"
+        );
+        self.next_mark.synced = last_write;
+        self.unsynced_batches.get_or_insert_default().clear();
+
+        let content = [last_write.to_le_bytes(), (!last_write).to_le_bytes()];
         if let Err(error) = self.synced_file.write_all_at(content.as_flattened(), 0) {
             // Not fatal: the write has succeeded.
             tracing::debug!(%error, "the last synced write is not recorded");
@@ -254,7 +295,8 @@ impl Journal {
     }
 }
 
-/// The number in the `content` of the file [`SYNCED`]; 0 if that is not intact.
+/// Decodes the number of the last synced write from the `content` of the file [`SYNCED`]; 0 if that
+/// is not intact.
 pub(super) fn decode_synced(content: &[u8]) -> u64 {
     let ([number, complement, ..], _) = content.as_chunks() else {
         return 0;
@@ -267,9 +309,14 @@ pub(super) fn decode_synced(content: &[u8]) -> u64 {
     }
 }
 
-/// The first number above `file` that a file with journals can have.
+/// Whether the blob file with this number is one of the writer's, which alone have journals.
+pub(super) fn is_writers_file(number: u32) -> bool {
+    number.is_multiple_of(FILE_NUMBER_STEP)
+}
+
+/// The first number above `file` that one of the writer's blob files can have.
 pub(super) fn next_file_after(file: u32) -> u32 {
-    (file + 1).next_multiple_of(2)
+    (file + 1).next_multiple_of(FILE_NUMBER_STEP)
 }
 
 /// Adds `batch` to the `batches` of a journal.
@@ -292,6 +339,7 @@ pub(super) fn append(
     Ok(())
 }
 
+/// Opens a file for writing and keeps its content. Creates it if it does not exist.
 fn open_for_overwriting(path: &Path) -> io::Result<File> {
     File::options()
         .write(true)

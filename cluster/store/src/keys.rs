@@ -3,24 +3,27 @@
 //! Integers in keys are big-endian, so that keys sort as the numbers do.
 //!
 //! ```text
-//! family "entries"  group:u64 generation:u32 index:u64                        -> crc:u32 (entry | place)
-//!                   ff*40 00                                                  -> a second copy of the mark
-//!                   ff*40 02 group:u64                                        -> a second copy of the replica state
-//!                   ff*40 04 body_key                                         -> crc:u32 place
-//!                   ff*40 05 group:u64 generation:u32 index:u64 body_key      -> crc:u32
-//! family "default"  00                                                        -> crc:u32 mark
-//!                   01                                                        -> crc:u32 version:u32 identity
-//!                   02 group:u64                                              -> crc:u32 transport.ReplicaState
-//!                   03 group:u64 generation:u32 snapshot_index:u64 number:u32 -> crc:u32 chunk
-//!                   06 key                                                    -> a second copy of that key's place
+//! family "entries"
+//!   group:u64 generation:u32 index:u64                        -> crc:u32 (entry | location)
+//!   ff*40 00                                                  -> a second copy of the mark
+//!   ff*40 02 group:u64                                        -> a second copy of the state
+//!   ff*40 04 body_key                                         -> crc:u32 location
+//!   ff*40 05 group:u64 generation:u32 index:u64 body_key      -> crc:u32
+//! family "default", the replicas' family
+//!   00                                                        -> crc:u32 mark
+//!   01                                                        -> crc:u32 version:u32 identity
+//!   02 group:u64                                              -> crc:u32 transport.ReplicaState
+//!   03 group:u64 generation:u32 snapshot_index:u64 number:u32 -> crc:u32 chunk
+//!   06 key                                                    -> a second copy of key's location
 //!
-//! entry = term:u64 kind:u8 count:u32 (offset:u32 body_key)*count data
-//! spare = term:u64 kind:u8 count:u32 (offset:u32 body_key)*count outline            in the guards of an entry's record
-//! place = file:u32 offset:u32 len:u32
+//! entry    = header data
+//! spare    = header outline              in the guards of an entry's record in a blob file
+//! header   = term:u64 kind:u8 count:u32 (offset:u32 body_key)*count
+//! location = file:u32 offset:u32 len:u32
 //! ```
 //!
-//! A place names a record in a [blob file](crate::files), and a [mark](crate::mark) describes the
-//! last write. An entry's data lacks the [shared bodies](warren_cluster::log::bodies) that it
+//! A location names a record in a [blob file](crate::files), and a [mark](crate::mark) describes
+//! the last write. An entry's data lacks the [shared bodies](warren_cluster::log::bodies) that it
 //! refers to. Each reference is also a key with tag 05, so that a starting node finds them without
 //! reading the entries.
 //!
@@ -32,33 +35,38 @@ use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
 use warren_cluster::GroupId;
-use warren_cluster::log::LogEntry;
-use warren_cluster::log::bodies::{BodyKey, Holder, Reference, Stripped};
+use warren_cluster::log::bodies::{BodyKey, Reference, Stripped};
+use warren_cluster::log::{EntryId, LogEntry};
 
 use crate::parity;
 
 /// Column family of the log entries.
 pub(crate) const ENTRIES: &str = "entries";
-/// Column family of everything else.
+/// Column family of the replica states, the snapshot chunks and the store's own records.
 pub(crate) const REPLICAS: &str = "default";
 
 /// The length of an entry's key, in bytes.
 pub(crate) const ENTRY_KEY_LEN: usize = 20;
 /// The length of a chunk's key, in bytes.
 const CHUNK_KEY_LEN: usize = 25;
+const STATE_KEY_LEN: usize = TAG_LEN + size_of::<GroupId>();
+/// The length of the tag that tells the kinds of keys apart. Only an entry's key has none.
+pub(crate) const TAG_LEN: usize = 1;
 pub(crate) const CRC_LEN: usize = 4;
 /// The length of an entry's term, kind and number of references, in bytes.
 pub(crate) const ENTRY_HEADER_LEN: usize = 13;
 const REFERENCE_LEN: usize = size_of::<u32>() + size_of::<BodyKey>();
 /// The length of a body's key, in bytes.
-pub(crate) const BODY_KEY_LEN: usize = AFTER_ENTRIES.len() + 1 + size_of::<BodyKey>();
+pub(crate) const BODY_KEY_LEN: usize = AFTER_ENTRIES.len() + TAG_LEN + size_of::<BodyKey>();
 
+/// The prefix of all other keys of the entries' family. It sorts after every entry's key, and after
+/// the end of every range of entries.
 const AFTER_ENTRIES: [u8; 2 * ENTRY_KEY_LEN] = [u8::MAX; 2 * ENTRY_KEY_LEN];
 const TAG_STATE: u8 = 2;
 const TAG_CHUNK: u8 = 3;
 const TAG_BODY: u8 = 4;
 const TAG_HOLDER: u8 = 5;
-const TAG_PLACE: u8 = 6;
+const TAG_LOCATION: u8 = 6;
 
 /// Key of the last write's mark.
 pub(crate) const MARK: [u8; 1] = [0];
@@ -67,19 +75,20 @@ pub(crate) const IDENTITY: [u8; 1] = [1];
 
 pub(crate) type EntryKey = [u8; ENTRY_KEY_LEN];
 
+/// The key of a log entry.
 pub(crate) fn entry(group: GroupId, generation: u32, index: u64) -> EntryKey {
     let mut key = [0; ENTRY_KEY_LEN];
-    let mut rest = &mut key[..];
-    rest.put_u64(group);
-    rest.put_u32(generation);
-    rest.put_u64(index);
+    let mut out = &mut key[..];
+    out.put_u64(group);
+    out.put_u32(generation);
+    out.put_u64(index);
     key
 }
 
 /// Extracts the log index from an entry's key; `None` for any other key.
 pub(crate) fn entry_index(key: &[u8]) -> Option<u64> {
     let key: &EntryKey = key.try_into().ok()?;
-    Some((&key[12..]).get_u64())
+    Some(u64::from_be_bytes(*key.last_chunk()?))
 }
 
 /// Extracts the group from an entry's key.
@@ -89,99 +98,110 @@ pub(crate) fn entry_group(mut key: &[u8]) -> Option<GroupId> {
 
 /// Extracts the generation from the key of an entry or a chunk; `None` for any other key.
 pub(crate) fn generation(key: &[u8]) -> Option<u32> {
-    let at = match (key.len(), key.first()) {
-        (ENTRY_KEY_LEN, _) => 8,
-        (CHUNK_KEY_LEN, Some(&TAG_CHUNK)) => 9,
+    let offset = match (key.len(), key.first()) {
+        (ENTRY_KEY_LEN, _) => size_of::<GroupId>(),
+        (CHUNK_KEY_LEN, Some(&TAG_CHUNK)) => TAG_LEN + size_of::<GroupId>(),
         _ => return None,
     };
-    Some((&key[at..]).get_u32())
+    Some((&key[offset..]).get_u32())
 }
 
-/// The key range of a generation's entries. The end is exclusive.
+/// The key range of the entries with these `indexes`.
+pub(crate) fn entry_range(group: GroupId, generation: u32, indexes: &Range<u64>) -> Range<Vec<u8>> {
+    let start = entry(group, generation, indexes.start);
+    let end = entry(group, generation, indexes.end);
+    start.to_vec()..end.to_vec()
+}
+
+/// The key range of a generation's entries.
 pub(crate) fn generation_entries(group: GroupId, generation: u32) -> Range<Vec<u8>> {
-    let start = generation_prefix(&[], group, generation);
-    start.clone()..successor(start)
+    prefix_range(generation_prefix(&[], group, generation))
 }
 
 /// The key range of a group's entries.
 pub(crate) fn group_entries(group: GroupId) -> Range<Vec<u8>> {
-    let start = group.to_be_bytes().to_vec();
-    start.clone()..successor(start)
+    prefix_range(group.to_be_bytes().to_vec())
 }
 
-pub(crate) fn state(group: GroupId) -> [u8; 9] {
-    let mut key = [TAG_STATE; 9];
-    key[1..].copy_from_slice(&group.to_be_bytes());
+/// The key range of all groups' entries.
+pub(crate) fn all_entries() -> Range<Vec<u8>> {
+    Vec::new()..AFTER_ENTRIES.to_vec()
+}
+
+/// The key of a group's replica state.
+pub(crate) fn state(group: GroupId) -> [u8; STATE_KEY_LEN] {
+    let mut key = [0; STATE_KEY_LEN];
+    let mut out = &mut key[..];
+    out.put_u8(TAG_STATE);
+    out.put_u64(group);
     key
 }
 
-/// The key under which the entries' family has a copy of the state with this key. It sorts after
-/// all entries.
-pub(crate) fn copy(key: &[u8]) -> Vec<u8> {
+/// The key in the entries' family for the second copy of a state or of the mark, given the `key` of
+/// the first copy.
+pub(crate) fn second_copy(key: &[u8]) -> Vec<u8> {
     [&AFTER_ENTRIES, key].concat()
 }
 
-/// The key range of the copies of all replica states.
-pub(crate) fn copies() -> Range<Vec<u8>> {
-    copy(&[TAG_STATE])..copy(&[TAG_STATE + 1])
+/// The key range of the second copies of all replica states.
+pub(crate) fn state_copies() -> Range<Vec<u8>> {
+    prefix_range(second_copy(&[TAG_STATE]))
 }
 
+/// The key under which RocksDB has the location of a shared body.
 pub(crate) fn body(key: &BodyKey) -> Vec<u8> {
     [&AFTER_ENTRIES[..], &[TAG_BODY], key].concat()
 }
 
-pub(crate) fn holder((group, generation, index): Holder, key: &BodyKey) -> Vec<u8> {
-    [
-        &AFTER_ENTRIES[..],
-        &[TAG_HOLDER],
-        &entry(group, generation, index),
-        key,
-    ]
-    .concat()
+/// The key of the record which says that the entry `holder` refers to the shared body `body`.
+pub(crate) fn holder(holder: EntryId, body: &BodyKey) -> Vec<u8> {
+    let entry_key = entry(holder.group, holder.generation, holder.index);
+    [&AFTER_ENTRIES[..], &[TAG_HOLDER], &entry_key, body].concat()
 }
 
 /// The key range of all holders. They are the last keys of their family.
 pub(crate) fn holders() -> Range<Vec<u8>> {
-    [&AFTER_ENTRIES[..], &[TAG_HOLDER]].concat()..[&AFTER_ENTRIES[..], &[TAG_HOLDER + 1]].concat()
+    prefix_range([&AFTER_ENTRIES[..], &[TAG_HOLDER]].concat())
 }
 
-/// Undoes [`holder`].
-pub(crate) fn split_holder(key: &[u8]) -> Option<(Holder, BodyKey)> {
-    let (mut entry, body) = key
-        .get(AFTER_ENTRIES.len() + 1..)?
-        .split_at_checked(ENTRY_KEY_LEN)?;
-    Some((
-        (entry.get_u64(), entry.get_u32(), entry.get_u64()),
-        body.try_into().ok()?,
-    ))
+/// Extracts the entry and the body from a key that [`holder`] has made; `None` if its length is
+/// wrong.
+pub(crate) fn split_holder(key: &[u8]) -> Option<(EntryId, BodyKey)> {
+    let after_tag = key.get(AFTER_ENTRIES.len() + TAG_LEN..)?;
+    let (mut entry_key, body) = after_tag.split_at_checked(ENTRY_KEY_LEN)?;
+    let holder = EntryId {
+        group: entry_key.get_u64(),
+        generation: entry_key.get_u32(),
+        index: entry_key.get_u64(),
+    };
+    Some((holder, body.try_into().ok()?))
 }
 
-/// The key of the second copy of the place that the entries' family has under `key`.
-pub(crate) fn place(key: &[u8]) -> Vec<u8> {
-    [&[TAG_PLACE], key].concat()
+/// The key in the replicas' family for the second copy of the location that the entries' family has
+/// under `key`.
+pub(crate) fn location_copy(key: &[u8]) -> Vec<u8> {
+    [&[TAG_LOCATION], key].concat()
 }
 
-/// The key range of those copies.
-pub(crate) fn places() -> Range<Vec<u8>> {
-    vec![TAG_PLACE]..vec![TAG_PLACE + 1]
+/// The key range of the second copies of all locations.
+pub(crate) fn location_copies() -> Range<Vec<u8>> {
+    prefix_range(vec![TAG_LOCATION])
 }
 
 /// The key range of all replica states.
 pub(crate) fn states() -> Range<Vec<u8>> {
-    vec![TAG_STATE]..vec![TAG_STATE + 1]
+    prefix_range(vec![TAG_STATE])
 }
 
 /// Extracts the group id from the key of a stored replica state or its copy; `None` for any other
 /// key.
 pub(crate) fn state_group(key: &[u8]) -> Option<GroupId> {
-    let key: &[u8; 9] = key
-        .strip_prefix(&AFTER_ENTRIES)
-        .unwrap_or(key)
-        .try_into()
-        .ok()?;
-    (key[0] == TAG_STATE).then(|| (&key[1..]).get_u64())
+    let state_key = key.strip_prefix(&AFTER_ENTRIES).unwrap_or(key);
+    let group = state_key.strip_prefix(&[TAG_STATE])?;
+    Some(GroupId::from_be_bytes(group.try_into().ok()?))
 }
 
+/// The key of one chunk of a snapshot.
 pub(crate) fn chunk(group: GroupId, generation: u32, snapshot_index: u64, number: u32) -> Vec<u8> {
     let mut key = generation_prefix(&[TAG_CHUNK], group, generation);
     key.put_u64(snapshot_index);
@@ -195,30 +215,41 @@ pub(crate) fn snapshot_chunks(
     generation: u32,
     snapshot_index: u64,
 ) -> Range<Vec<u8>> {
-    let mut start = generation_prefix(&[TAG_CHUNK], group, generation);
-    start.put_u64(snapshot_index);
-    start.clone()..successor(start)
+    let mut prefix = generation_prefix(&[TAG_CHUNK], group, generation);
+    prefix.put_u64(snapshot_index);
+    prefix_range(prefix)
 }
 
 /// The key range of a generation's chunks.
 pub(crate) fn generation_chunks(group: GroupId, generation: u32) -> Range<Vec<u8>> {
-    let start = generation_prefix(&[TAG_CHUNK], group, generation);
-    start.clone()..successor(start)
+    prefix_range(generation_prefix(&[TAG_CHUNK], group, generation))
 }
 
 /// The key range of a group's chunks.
 pub(crate) fn group_chunks(group: GroupId) -> Range<Vec<u8>> {
-    let mut start = vec![TAG_CHUNK];
-    start.put_u64(group);
-    start.clone()..successor(start)
+    let mut prefix = vec![TAG_CHUNK];
+    prefix.put_u64(group);
+    prefix_range(prefix)
 }
 
+/// The key range of all groups' chunks.
+pub(crate) fn all_chunks() -> Range<Vec<u8>> {
+    group_chunks(0).start..group_chunks(GroupId::MAX).end
+}
+
+/// The beginning of the keys of a generation's entries or chunks, with room for the whole key.
 fn generation_prefix(tag: &[u8], group: GroupId, generation: u32) -> Vec<u8> {
-    let mut prefix = Vec::with_capacity(tag.len() + 24);
+    let mut prefix = Vec::with_capacity(CHUNK_KEY_LEN);
     prefix.put_slice(tag);
     prefix.put_u64(group);
     prefix.put_u32(generation);
     prefix
+}
+
+/// The range of all keys that start with `prefix`.
+fn prefix_range(prefix: Vec<u8>) -> Range<Vec<u8>> {
+    let end = successor(prefix.clone());
+    prefix..end
 }
 
 /// The smallest key above all keys that start with `prefix`. If the prefix is all 0xff, no such key
@@ -239,11 +270,12 @@ pub(crate) fn value_len(len: usize) -> usize {
     CRC_LEN + len + parity::stripe_len(len)
 }
 
+/// The length of the concatenation of `pieces`.
 pub(crate) fn total_len(pieces: &[&[u8]]) -> usize {
     pieces.iter().map(|piece| piece.len()).sum()
 }
 
-/// What precedes the data in an entry's payload.
+/// Encodes what precedes the data in an entry's payload: its term, its kind and its references.
 pub(crate) fn entry_header(entry: &LogEntry, references: &[Reference]) -> Vec<u8> {
     let mut out = Vec::with_capacity(ENTRY_HEADER_LEN + REFERENCE_LEN * references.len());
     out.put_u64_le(entry.term);
@@ -256,78 +288,98 @@ pub(crate) fn entry_header(entry: &LogEntry, references: &[Reference]) -> Vec<u8
     out
 }
 
-/// Decodes the payload of the entry at `index`.
+/// Decodes the payload of the entry at `index`; `None` if it is shorter than its header says.
 pub(crate) fn split_entry(index: u64, payload: &Bytes) -> Option<Stripped> {
-    let mut rest = &payload[..];
-    let mut header = rest.split_off(..ENTRY_HEADER_LEN)?;
+    let mut input = &payload[..];
+    let mut header = input.split_off(..ENTRY_HEADER_LEN)?;
     let term = header.get_u64_le();
     let kind = header.get_u8();
-    let count = header.get_u32_le() as usize;
-    let references = rest
-        .split_off(..count.checked_mul(REFERENCE_LEN)?)?
-        .chunks(REFERENCE_LEN);
-    let reference = |mut bytes: &[u8]| {
-        Some(Reference {
-            offset: bytes.get_u32_le(),
-            key: bytes.try_into().ok()?,
-        })
-    };
+    let reference_count = header.get_u32_le() as usize;
+
+    let encoded_references = input.split_off(..reference_count.checked_mul(REFERENCE_LEN)?)?;
+    let mut references = Vec::with_capacity(reference_count);
+    for mut encoded in encoded_references.chunks(REFERENCE_LEN) {
+        let offset = encoded.get_u32_le();
+        let key = encoded.try_into().ok()?;
+        references.push(Reference { offset, key });
+    }
+
     let entry = LogEntry {
         index,
         term,
         kind,
-        data: payload.slice_ref(rest),
+        data: payload.slice_ref(input),
     };
-    Some(Stripped {
-        entry,
-        references: references.map(reference).collect::<Option<_>>()?,
-    })
+    Some(Stripped { entry, references })
 }
 
-/// Encodes the value whose payload consists of `pieces`.
+/// The bytes that protect a payload: a value is `crc`, the payload, and `parity`.
+pub(crate) struct Protection {
+    pub(crate) crc: [u8; CRC_LEN],
+    pub(crate) parity: Vec<u8>,
+}
+
+impl Protection {
+    /// Computes the checksum and the parity for the payload that consists of `pieces`.
+    pub(crate) fn compute(key: &[u8], pieces: &[&[u8]]) -> Self {
+        let parity = parity::compute(pieces);
+        let crc = checksum(key, pieces.iter().copied().chain([parity.as_slice()]));
+        Self {
+            crc: crc.to_le_bytes(),
+            parity,
+        }
+    }
+
+    /// The pieces of the whole value, given the `pieces` of its payload.
+    pub(crate) fn surround<'a>(&'a self, pieces: &[&'a [u8]]) -> Vec<&'a [u8]> {
+        [&[self.crc.as_slice()], pieces, &[self.parity.as_slice()]].concat()
+    }
+}
+
+/// Encodes the value for `key` whose payload consists of `pieces`, with checksum and parity.
 pub(crate) fn encode_record(key: &[u8], pieces: &[&[u8]]) -> Vec<u8> {
-    let (crc, parity) = seal(key, pieces);
-    [&[&crc[..]], pieces, &[&parity]].concat().concat()
+    Protection::compute(key, pieces).surround(pieces).concat()
 }
 
-/// The checksum and the parity of that value.
-pub(crate) fn seal(key: &[u8], pieces: &[&[u8]]) -> ([u8; CRC_LEN], Vec<u8>) {
-    let parity = parity::of(pieces);
-    (
-        checksum(key, pieces.iter().copied().chain([&parity[..]])).to_le_bytes(),
-        parity,
-    )
-}
-
-/// Returns what lies between a value's checksum and its parity, or `None` if the value is corrupt.
+/// Verifies a value and returns its payload, which lies between its checksum and its parity. `None`
+/// if the value is corrupt.
 pub(crate) fn decode_record<'a>(key: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
-    let (mut crc, rest) = value.split_at_checked(CRC_LEN)?;
-    rest.get(..parity::data_len(rest.len())?)
-        .filter(|_| crc.get_u32_le() == checksum(key, [rest]))
+    let (mut stored_crc, payload_and_parity) = value.split_at_checked(CRC_LEN)?;
+    let payload_len = parity::data_len(payload_and_parity.len())?;
+    if stored_crc.get_u32_le() != checksum(key, [payload_and_parity]) {
+        return None;
+    }
+    payload_and_parity.get(..payload_len)
 }
 
 /// Whether a value is intact, or its parity can make it so.
 pub(crate) fn is_intact_or_correctable(key: &[u8], value: &[u8]) -> bool {
-    decode_record(key, value).is_some() || corrected(key, value).is_some()
+    decode_record(key, value).is_some() || correct_record(key, value).is_some()
 }
 
-/// A corrupt value as it was written, if its parity can tell that.
-pub(crate) fn corrected(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
+/// Returns a corrupt value as it was written; `None` if the damage is too large to correct.
+pub(crate) fn correct_record(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     let mut value = value.to_vec();
-    let (crc, rest) = value.split_first_chunk_mut()?;
-    let actual = checksum(key, [&*rest]);
-    match u32::from_le_bytes(*crc) ^ actual {
+    let (stored_crc, payload_and_parity) = value.split_first_chunk_mut()?;
+    let actual_crc = checksum(key, [&*payload_and_parity]);
+
+    let mismatch = u32::from_le_bytes(*stored_crc) ^ actual_crc;
+    if mismatch.is_power_of_two() {
         // The checksum itself has a flipped bit.
-        mismatch if mismatch.is_power_of_two() => *crc = actual.to_le_bytes(),
-        mismatch => parity::correct(rest, mismatch)?,
+        *stored_crc = actual_crc.to_le_bytes();
+    } else {
+        parity::correct(payload_and_parity, mismatch).ok()?;
     }
     Some(value)
 }
 
+/// The CRC-32 of `key`, followed by `pieces`.
 pub(crate) fn checksum<'a>(key: &[u8], pieces: impl IntoIterator<Item = &'a [u8]>) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(key);
-    pieces.into_iter().for_each(|piece| hasher.update(piece));
+    for piece in pieces {
+        hasher.update(piece);
+    }
     hasher.finalize()
 }
 

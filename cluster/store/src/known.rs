@@ -9,56 +9,62 @@ use bytes::Buf as _;
 use warren_cluster::GroupId;
 use warren_cluster::log::{Error, Write};
 
+use super::read::RangeEnd;
 use super::{RocksStore, keys};
 
+/// A superset of the groups of which the store has a record.
 pub(super) struct KnownGroups {
     /// No record had a higher group id when the store was opened.
-    opened_max: GroupId,
-    written: BTreeSet<GroupId>,
+    highest_at_open: GroupId,
+    /// The groups that were written to since the store was opened, and not dropped afterwards.
+    written_since_open: BTreeSet<GroupId>,
 }
 
 impl KnownGroups {
-    pub(super) fn up_to(opened_max: GroupId) -> Self {
+    /// Assumes that the store may have any group up to `highest_at_open`, and none above it.
+    pub(super) fn up_to(highest_at_open: GroupId) -> Self {
         Self {
-            opened_max,
-            written: BTreeSet::new(),
+            highest_at_open,
+            written_since_open: BTreeSet::new(),
         }
     }
 
-    /// To be called before the writes can be read.
-    pub(super) fn note(&mut self, writes: &[Write]) {
+    /// Adds the groups that `writes` write to, and removes those that they drop. This must be
+    /// called before the writes can be read.
+    pub(super) fn note_writes(&mut self, writes: &[Write]) {
         for write in writes {
-            match write {
-                Write::DropGroup { group } => self.written.remove(group),
-                _ => self.written.insert(write.group()),
-            };
+            if let Write::DropGroup { group } = write {
+                self.written_since_open.remove(group);
+            } else {
+                self.written_since_open.insert(write.group());
+            }
         }
     }
 
-    pub(super) fn lacks(&self, group: GroupId) -> bool {
-        group > self.opened_max && !self.written.contains(&group)
+    /// Whether the store is known to have no record of `group`.
+    pub(super) fn is_certainly_absent(&self, group: GroupId) -> bool {
+        group > self.highest_at_open && !self.written_since_open.contains(&group)
     }
 }
 
 impl RocksStore {
-    /// The highest group id in any key.
-    pub(super) fn group_max(&self) -> Result<GroupId, Error> {
-        let entries = Vec::new()..keys::copy(&[]);
-        let chunks = keys::group_chunks(0).start..keys::group_chunks(GroupId::MAX).end;
-        let kinds = [
-            (self.entries(), entries, 0),
-            (self.replicas(), keys::states(), 1),
-            (self.replicas(), chunks, 1),
+    /// The highest group id in the key of any entry, state or chunk; 0 if there is none.
+    pub(super) fn highest_group(&self) -> Result<GroupId, Error> {
+        // Each kind of key, with the offset of the group id in it.
+        let key_kinds = [
+            (self.entries_family(), keys::all_entries(), 0),
+            (self.replicas_family(), keys::states(), keys::TAG_LEN),
+            (self.replicas_family(), keys::all_chunks(), keys::TAG_LEN),
         ];
-        kinds
-            .into_iter()
-            .try_fold(0, |max, (family, bounds, tag_len)| {
-                let last = self.key(family, &bounds, |rows| rows.seek_to_last())?;
-                Ok(last
-                    .map_or(0, |key| {
-                        (&key[tag_len..]).try_get_u64().unwrap_or(GroupId::MAX)
-                    })
-                    .max(max))
-            })
+
+        let mut highest = 0;
+        for (family, bounds, group_offset) in key_kinds {
+            if let Some(key) = self.find_key(family, &bounds, RangeEnd::Last)? {
+                // A malformed key could belong to any group.
+                let group = (&key[group_offset..]).try_get_u64().unwrap_or(GroupId::MAX);
+                highest = highest.max(group);
+            }
+        }
+        Ok(highest)
     }
 }

@@ -1,4 +1,4 @@
-//! Finds a manifest that has lost its end.
+//! Detects that RocksDB's manifest has lost its last records.
 //!
 //! RocksDB takes that for a write that a power cut has torn, and deletes the files that the lost
 //! records had added. So a file of ours says how long the manifest was when it was last known to be
@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use super::Error;
 use super::framing::{BLOCK_LEN, intact_len};
-use super::recovery::Unreadable;
+use super::recovery::UnreadablePolicy;
 
 /// The name of our file in the store's directory. It holds a line with the manifest's name and
 /// length, twice.
@@ -20,14 +20,14 @@ pub(super) const CURRENT: &str = "CURRENT";
 /// The name of a manifest is this and a number.
 pub(super) const PREFIX: &str = "MANIFEST-";
 
-/// Records the manifest's present length, if that has changed.
-pub(super) fn record(directory: &Path) {
-    if let Err(error) = try_record(directory) {
+/// Syncs the manifest and records its length, if that has changed. A failure is only logged.
+pub(super) fn record_synced_len(directory: &Path) {
+    if let Err(error) = try_record_synced_len(directory) {
         tracing::debug!(%error, "the manifest's length is not recorded");
     }
 }
 
-fn try_record(directory: &Path) -> io::Result<()> {
+fn try_record_synced_len(directory: &Path) -> io::Result<()> {
     let current = fs::read_to_string(directory.join(CURRENT))?;
     let name = current.trim();
     let manifest = fs::File::open(directory.join(name))?;
@@ -49,16 +49,17 @@ fn try_record(directory: &Path) -> io::Result<()> {
 }
 
 /// Whether the manifest's intact records end before the recorded length.
-pub(super) fn is_cut(directory: &Path, unreadable: Unreadable) -> Result<bool, Error> {
-    let recorded = unreadable.read(&directory.join(LENGTH_SYNCED))?;
+pub(super) fn is_truncated(directory: &Path, unreadable: UnreadablePolicy) -> Result<bool, Error> {
+    let recorded = unreadable.read_file(&directory.join(LENGTH_SYNCED))?;
     let Some((name, synced_len)) = decode_length(&recorded) else {
         return Ok(false);
     };
-    let current = unreadable.read(&directory.join(CURRENT))?;
+    let current = unreadable.read_file(&directory.join(CURRENT))?;
+    // RocksDB may have begun another manifest since.
     if current.trim_ascii() != name.as_bytes() {
         return Ok(false);
     }
-    let manifest = unreadable.read(&directory.join(name))?;
+    let manifest = unreadable.read_file(&directory.join(name))?;
     Ok(intact_len(&manifest) < synced_len)
 }
 
@@ -72,7 +73,8 @@ fn decode_length(content: &[u8]) -> Option<(&str, usize)> {
     Some((name, len.parse().ok()?))
 }
 
-/// Writes the file [`CURRENT`] anew, with the name of the latest manifest, if it names none.
+/// Repairs the file [`CURRENT`]: unless it names an existing manifest, it gets the name of the
+/// latest one.
 pub(super) fn restore_current(directory: &Path) -> io::Result<()> {
     let mut manifests = Vec::new();
     for file in fs::read_dir(directory)? {

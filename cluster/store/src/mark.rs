@@ -1,15 +1,16 @@
-//! What each write says about itself. [Recovery](crate::recovery) orders the writes by that,
-//! wherever it finds them.
+//! The mark, which each write of the store contains: its number, and how far earlier writes were
+//! synced. [Recovery](crate::recovery) orders the writes by their marks, wherever it finds them.
 
 use bytes::{Buf as _, BufMut as _};
 
 use super::keys;
 
-/// Random, so that no client can put a mark or a journal into a message.
+/// Identifies a store in its marks and journals. It is random, so that no client can forge either
+/// in a message.
 pub(super) type StoreId = [u8; 16];
 
-/// Each batch puts its mark into both column families, so each family's tables tell how far they
-/// reach.
+/// Describes one write of the store. Each batch puts its mark into both column families, so each
+/// family's tables tell how far they reach.
 ///
 /// The default is the mark before the first write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,9 +27,10 @@ pub(super) struct Mark {
 }
 
 impl Mark {
+    /// The length of an encoded mark, without checksum and parity.
     const LEN: usize = 40;
 
-    /// The value that both families store, with its checksum.
+    /// Encodes the value that both families store, with its checksum.
     pub(super) fn encode(&self) -> Vec<u8> {
         assert!(
             self.synced < self.number,
@@ -43,14 +45,14 @@ impl Mark {
         keys::encode_record(&keys::MARK, &[&payload])
     }
 
-    /// Returns `None` if `value` is not an intact mark.
+    /// Verifies and decodes a value; `None` if it is not an intact mark.
     pub(super) fn decode(value: &[u8]) -> Option<Self> {
         let payload = keys::decode_record(&keys::MARK, value)?;
-        let (&store_id, mut rest) = payload.split_first_chunk()?;
-        let number = rest.try_get_u64_le().ok()?;
-        let synced = rest.try_get_u64_le().ok()?;
-        let offset = rest.try_get_u32_le().ok()?;
-        let file = rest.try_get_u32_le().ok()?;
+        let (&store_id, mut input) = payload.split_first_chunk()?;
+        let number = input.try_get_u64_le().ok()?;
+        let synced = input.try_get_u64_le().ok()?;
+        let offset = input.try_get_u32_le().ok()?;
+        let file = input.try_get_u32_le().ok()?;
         (synced < number).then_some(Self {
             store_id,
             number,

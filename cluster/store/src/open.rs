@@ -1,9 +1,10 @@
 //! Opens a store.
 //!
 //! ```text
-//! lock the directory ─▶ check what it holds ─▶ check the identity and the writes    nothing is changed up to here
-//!                    ─▶ prepare the write-ahead log ─▶ open RocksDB ─▶ replay
-//!                    ─▶ load what is kept in memory ─▶ sync a first write
+//! lock the directory ─▶ check what it holds ─▶ check the identity and the writes
+//!   (nothing is changed up to here)
+//! ─▶ prepare the write-ahead log ─▶ open RocksDB ─▶ replay
+//! ─▶ load what is kept in memory ─▶ sync a first write
 //! ```
 //!
 //! A store that is refused stays as it was, so another build, or a rebuild, finds all that was
@@ -19,41 +20,58 @@ use warren_cluster::GroupId;
 use warren_cluster::log::{Error, Identity};
 use warren_host::files::supports_direct_io;
 
+use super::blob_index::BlobKey;
 use super::disk::write_error;
-use super::files::{self, Files, Place};
+use super::files::{self, BlobFiles, BlobLocation};
 use super::journal::{self, Journal};
 use super::known::KnownGroups;
 use super::manifest::{self, CURRENT};
 use super::mark::Mark;
-use super::places::Key;
-use super::recovery::{LOG_SUFFIX, Recovery, State, Tables, Unreadable};
+use super::recovery::{LOG_SUFFIX, Recovery, State, Tables, UnreadablePolicy};
 use super::view::TABLE_SUFFIX;
-use super::{FORMAT, RING_PART, RocksStore, Sizes, database_options, families, keys, lock};
+use super::{FORMAT, RocksStore, Sizes, keys, options};
+
+/// The journal's ring is this many times shorter than a blob file. When the ring is full, one sync
+/// of the write-ahead log has that much more to write.
+const RINGS_PER_BLOB_FILE: u64 = 8;
+
+/// What a directory holds that a store may be opened in.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DirectoryContent {
+    /// Nothing, or only what an interrupted first open has left.
+    NoDatabase,
+    Database,
+}
 
 impl RocksStore {
+    /// Opens or creates the store in `path`, and recovers it. The upkeep thread is not started.
     pub(super) fn open_without_upkeep(
         path: &Path,
         identity: &Identity,
         sizes: Sizes,
     ) -> Result<Self, Error> {
-        let directory = lock_directory(path)?;
-        let files = Files::new(path);
-        let recovery = check(&files, identity)?;
+        let directory_lock = lock_directory(path)?;
+        let files = BlobFiles::new(path);
+        let recovery = check_store(&files, identity)?;
         recovery
             .prepare(&files)
             .map_err(|error| write_error(path, error))?;
 
-        let options = database_options(supports_direct_io(path), true);
-        let db = DB::open_cf_descriptors(&options, path, families(sizes))
+        let db_options = options::for_writing(supports_direct_io(path));
+        let db = DB::open_cf_descriptors(&db_options, path, options::families(sizes))
             .map_err(|error| open_error(path, &error))?;
         let mut store = Self::new(path, db, sizes);
-        store._directory = Some(directory);
+        store._directory_lock = Some(directory_lock);
 
-        let last = store.replay(&recovery)?;
+        let last_write = store.replay(&recovery)?;
+        // The copies of the replayed writes take much memory.
         drop(recovery);
-        store.load()?;
-        store.begin_writing(last, identity)?;
-        manifest::record(path);
+
+        store.load_holders()?;
+        store.load_blob_index()?;
+        store.load_known_groups();
+        store.begin_writing(last_write, identity)?;
+        manifest::record_synced_len(path);
         Ok(store)
     }
 
@@ -65,7 +83,7 @@ impl RocksStore {
             .replay(db)
             .map_err(|error| write_error(self.path(), io::Error::other(error)))?;
         if !recovery.is_reached_by(db)? {
-            return Err(damaged(
+            return Err(damage_error(
                 self.path(),
                 "a part of its write-ahead log or a table is missing",
             ));
@@ -73,14 +91,17 @@ impl RocksStore {
 
         match recovery.state {
             State::Complete { last } => Ok(Some(last)),
-            State::New if self.holds_nothing()? => Ok(None),
-            State::New => Err(foreign(self.path(), "a database without Warren's mark")),
+            State::New if self.is_database_empty()? => Ok(None),
+            State::New => Err(foreign_error(
+                self.path(),
+                "a database without Warren's mark",
+            )),
             State::Incomplete(_) => unreachable!("an incomplete store is refused"),
         }
     }
 
-    fn holds_nothing(&self) -> Result<bool, Error> {
-        for family in [self.replicas(), self.entries()] {
+    fn is_database_empty(&self) -> Result<bool, Error> {
+        for family in [self.replicas_family(), self.entries_family()] {
             let mut rows = self.disk.db.raw_iterator_cf(family);
             rows.seek_to_first();
             rows.status().map_err(|error| self.read_error(&error))?;
@@ -91,82 +112,96 @@ impl RocksStore {
         Ok(true)
     }
 
-    /// Reads what the store keeps in memory: the holders of shared bodies, the places of records,
-    /// and the highest group.
-    fn load(&self) -> Result<(), Error> {
-        self.read_list(self.entries(), keys::holders(), |key, _| {
-            let (holder, body) = keys::split_holder(key)?;
-            lock(&self.holders).insert(holder, body);
-            Some(())
-        })?;
-        self.read_list(self.replicas(), keys::places(), |key, place| {
-            let key = Key::decode(&key[1..])?;
-            let place = Place::decode(place)?;
-            self.disk.places().insert(key, place);
-            Some(())
-        })?;
-        for (file, len) in self
+    /// Reads into memory which entries hold which shared bodies.
+    fn load_holders(&self) -> Result<(), Error> {
+        self.visit_records(
+            self.entries_family(),
+            keys::holders(),
+            |key, _| keys::split_holder(key),
+            |(holder, body)| {
+                self.holders.lock().insert(holder, body);
+            },
+        )
+    }
+
+    /// Reads into memory the location of each record in a blob file, and the length of each file.
+    fn load_blob_index(&self) -> Result<(), Error> {
+        let parse = |key: &[u8], payload: &[u8]| {
+            let blob_key = BlobKey::decode(&key[keys::TAG_LEN..])?;
+            let location = BlobLocation::decode(payload)?;
+            Some((blob_key, location))
+        };
+        self.visit_records(
+            self.replicas_family(),
+            keys::location_copies(),
+            parse,
+            |(key, location)| self.disk.blob_index().insert(key, location),
+        )?;
+
+        // The writer never appends to a file of an earlier process.
+        let file_lens = self
             .disk
             .files
             .list()
-            .map_err(|error| write_error(self.path(), error))?
-        {
-            self.disk.places().complete(file, len);
+            .map_err(|error| write_error(self.path(), error))?;
+        for (file, len) in file_lens {
+            self.disk.blob_index().complete_file(file, len);
         }
-
-        // Damage is reported to whoever needs the damaged record.
-        let group_max = self.group_max().unwrap_or(GroupId::MAX);
-        *lock(&self.known) = KnownGroups::up_to(group_max);
         Ok(())
     }
 
-    /// Makes the write after `last`. It syncs the write-ahead log, and with that all that was
-    /// replayed.
-    fn begin_writing(&self, last: Option<Mark>, identity: &Identity) -> Result<(), Error> {
-        let file_max = self
-            .disk
-            .places()
-            .files
-            .keys()
-            .next_back()
-            .copied()
-            .unwrap_or(0);
+    fn load_known_groups(&self) {
+        // Damage is reported to whoever needs the damaged record.
+        let highest_group = self.highest_group().unwrap_or(GroupId::MAX);
+        *self.known_groups.lock() = KnownGroups::up_to(highest_group);
+    }
+
+    /// Opens the journal, and stores the identity in the write after `last_write`. That write syncs
+    /// the write-ahead log, and with it all that was replayed.
+    fn begin_writing(&self, last_write: Option<Mark>, identity: &Identity) -> Result<(), Error> {
+        let highest_file = self.disk.blob_index().files().keys().next_back().copied();
+        let ring_len = self.disk.file_len / RINGS_PER_BLOB_FILE;
         let journal = Journal::open(
             &self.disk.files,
-            last,
-            file_max,
-            self.disk.file_len / RING_PART,
+            last_write,
+            highest_file.unwrap_or(0),
+            ring_len,
         )
         .map_err(|error| write_error(self.path(), error))?;
-        *lock(&self.disk.journal) = Some(journal);
+        let previous = self.disk.journal.lock().replace(journal);
+        assert!(previous.is_none(), "a store has only one journal");
 
         self.disk.commit(true, |commit| {
             let record = keys::encode_record(&keys::IDENTITY, &[&encode_identity(identity)]);
-            commit.batch.put_cf(self.replicas(), keys::IDENTITY, record);
+            commit
+                .batch
+                .put_cf(self.replicas_family(), keys::IDENTITY, record);
             Ok(())
         })
     }
 }
 
-/// Fails unless the store is new, or is this node's and has all that it has synced.
-fn check(files: &Files, identity: &Identity) -> Result<Recovery, Error> {
+/// Finds out what a start has to recover. Fails unless the store is new, or is this node's and has
+/// all that it has synced.
+fn check_store(files: &BlobFiles, identity: &Identity) -> Result<Recovery, Error> {
     let path = &files.directory;
-    let has_database = check_directory(path)?;
-    if manifest::is_cut(path, Unreadable::Fails)? {
-        return Err(damaged(path, "its manifest has lost its last records"));
+    let content = check_directory(path)?;
+    if manifest::is_truncated(path, UnreadablePolicy::Fail)? {
+        return Err(damage_error(path, "its manifest has lost its last records"));
     }
 
-    let has_families = has_database && has_both_families(path)?;
-    let mut tables = Tables::NONE;
-    if has_families {
-        tables = Tables::read(
+    let has_families = content == DirectoryContent::Database && has_both_families(path)?;
+    let tables = if has_families {
+        Tables::read(
             path,
             path,
-            database_options(false, false),
-            Unreadable::Fails,
-        )?;
-    }
-    let recovery = Recovery::of(files, tables, Unreadable::Fails)?;
+            options::for_inspection(),
+            UnreadablePolicy::Fail,
+        )?
+    } else {
+        Tables::NONE
+    };
+    let recovery = Recovery::analyze(files, tables, UnreadablePolicy::Fail)?;
 
     // The writes of another format may only seem to be incomplete, so the identity comes first.
     let stored_identity = recovery.identity.clone()?;
@@ -175,14 +210,14 @@ fn check(files: &Files, identity: &Identity) -> Result<Recovery, Error> {
     }
     match recovery.state {
         State::New => Ok(recovery),
-        State::Incomplete(loss) => Err(damaged(path, loss)),
+        State::Incomplete(loss) => Err(damage_error(path, loss)),
         State::Complete { .. } if stored_identity.is_none() => {
-            Err(damaged(path, "its identity is missing"))
+            Err(damage_error(path, "its identity is missing"))
         }
         State::Complete { .. } if !has_families => {
-            Err(damaged(path, "its manifest lacks a column family"))
+            Err(damage_error(path, "its manifest lacks a column family"))
         }
-        State::Complete { .. } if !recovery.can_replay_in_place() => Err(damaged(
+        State::Complete { .. } if !recovery.can_replay_in_place() => Err(damage_error(
             path,
             "its write-ahead log is incomplete, and a table is corrupt",
         )),
@@ -190,10 +225,10 @@ fn check(files: &Files, identity: &Identity) -> Result<Recovery, Error> {
     }
 }
 
-/// Fails unless `stored`, the value with the identity of the store in `path`, names this format and
-/// `expected`.
+/// Checks the value `stored`, which holds the identity of the store in `path`. Fails unless it is
+/// intact, and names this build's format and the node `expected`.
 pub(super) fn check_identity(path: &Path, stored: &[u8], expected: &Identity) -> Result<(), Error> {
-    let corrupt = || damaged(path, "its identity is corrupt");
+    let corrupt = || damage_error(path, "its identity is corrupt");
     let mut record = keys::decode_record(&keys::IDENTITY, stored).ok_or_else(corrupt)?;
 
     // In every format, the identity begins with the format's number.
@@ -219,6 +254,8 @@ pub(super) fn check_identity(path: &Path, stored: &[u8], expected: &Identity) ->
     Ok(())
 }
 
+/// Encodes the payload of the identity record: `format:u32 (len:u32 name){2}`, with the cluster's
+/// name and then the node's.
 pub(super) fn encode_identity(identity: &Identity) -> Vec<u8> {
     let mut out = Vec::new();
     out.put_u32_le(FORMAT);
@@ -229,17 +266,19 @@ pub(super) fn encode_identity(identity: &Identity) -> Vec<u8> {
     out
 }
 
-fn take_name(rest: &mut &[u8]) -> Option<String> {
-    let len = rest.try_get_u32_le().ok()?;
-    let name = rest.split_off(..len as usize)?;
+/// Takes a UTF-8 string with a length prefix from the front of `input`.
+fn take_name(input: &mut &[u8]) -> Option<String> {
+    let len = input.try_get_u32_le().ok()?;
+    let name = input.split_off(..len as usize)?;
     String::from_utf8(name.to_vec()).ok()
 }
 
-/// Creates the directory if necessary. RocksDB's own lock would come too late: the checks before it
-/// must not see another process change the files.
+/// Creates the directory if necessary, and locks it for as long as the result is open. RocksDB's
+/// own lock would come too late: the checks before it must not see another process change the
+/// files.
 fn lock_directory(path: &Path) -> Result<File, Error> {
-    fs::create_dir_all(path).map_err(|error| unusable(path, &error))?;
-    let directory = File::open(path).map_err(|error| unusable(path, &error))?;
+    fs::create_dir_all(path).map_err(|error| unusable_error(path, &error))?;
+    let directory = File::open(path).map_err(|error| unusable_error(path, &error))?;
     match directory.try_lock() {
         Err(TryLockError::WouldBlock) => Err(Error::Locked { path: path.into() }),
         // Not every file system can lock a directory.
@@ -247,28 +286,28 @@ fn lock_directory(path: &Path) -> Result<File, Error> {
     }
 }
 
-/// Checks the directory's contents. Returns whether it holds a database.
-fn check_directory(path: &Path) -> Result<bool, Error> {
-    let names = file_names(path).map_err(|error| unusable(path, &error))?;
+/// Checks the names of the files in the directory. Fails if they are not those of a store.
+fn check_directory(path: &Path) -> Result<DirectoryContent, Error> {
+    let names = file_names(path).map_err(|error| unusable_error(path, &error))?;
     let has_current = names.iter().any(|name| name == CURRENT);
     if let Some(name) = names.iter().find(|name| holds_data(name)) {
         if !has_current {
-            return Err(damaged(
+            return Err(damage_error(
                 path,
                 format!("it holds {name} but no file {CURRENT}"),
             ));
         }
-        return Ok(true);
+        return Ok(DirectoryContent::Database);
     }
 
     if let Some(name) = names.iter().find(|name| !is_harmless(name)) {
-        return Err(foreign(path, format!("it holds {name}")));
+        return Err(foreign_error(path, format!("it holds {name}")));
     }
     if has_current {
         // RocksDB refuses a database without a write-ahead log, so it begins anew.
-        fs::remove_file(path.join(CURRENT)).map_err(|error| unusable(path, &error))?;
+        fs::remove_file(path.join(CURRENT)).map_err(|error| unusable_error(path, &error))?;
     }
-    Ok(false)
+    Ok(DirectoryContent::NoDatabase)
 }
 
 fn file_names(directory: &Path) -> io::Result<Vec<String>> {
@@ -277,85 +316,94 @@ fn file_names(directory: &Path) -> io::Result<Vec<String>> {
         .collect()
 }
 
+/// Whether a file with this name shows that the store has been written to.
 fn holds_data(name: &str) -> bool {
-    [
+    let endings = [
         TABLE_SUFFIX,
         LOG_SUFFIX,
         files::SUFFIX,
         journal::SYNCED,
         journal::RING,
-    ]
-    .iter()
-    .any(|end| name.ends_with(end))
+    ];
+    endings.iter().any(|ending| name.ends_with(ending))
 }
 
 /// Whether a file is left from an interrupted first open, or is the file system's own `lost+found`.
 fn is_harmless(name: &str) -> bool {
-    [CURRENT, "LOCK", "LOG", "IDENTITY", "lost+found"].contains(&name)
-        || ["LOG.old.", manifest::PREFIX, "OPTIONS-"]
-            .iter()
-            .any(|prefix| name.starts_with(prefix))
-        || name.ends_with(".dbtmp")
+    let names = [CURRENT, "LOCK", "LOG", "IDENTITY", "lost+found"];
+    let prefixes = ["LOG.old.", manifest::PREFIX, "OPTIONS-"];
+    let has_known_prefix = prefixes.iter().any(|prefix| name.starts_with(prefix));
+    names.contains(&name) || has_known_prefix || name.ends_with(".dbtmp")
 }
 
-/// Fails if the database has another family than the store's two.
+/// Whether the database has both of the store's column families. Fails if it has any other.
 fn has_both_families(path: &Path) -> Result<bool, Error> {
+    let expected = [keys::REPLICAS, keys::ENTRIES];
     let families =
         DB::list_cf(&Options::default(), path).map_err(|error| open_error(path, &error))?;
-    match families
-        .iter()
-        .find(|family| ![keys::REPLICAS, keys::ENTRIES].contains(&family.as_str()))
-    {
-        Some(family) => Err(foreign(path, format!("a database with a family {family}"))),
-        None => Ok(families.len() == 2),
+    for family in &families {
+        if !expected.contains(&family.as_str()) {
+            return Err(foreign_error(
+                path,
+                format!("a database with a family {family}"),
+            ));
+        }
     }
+    Ok(families.len() == expected.len())
 }
 
-pub(super) fn damaged(path: &Path, reason: impl std::fmt::Display) -> Error {
+pub(super) fn damage_error(path: &Path, reason: impl std::fmt::Display) -> Error {
     Error::Damaged {
         path: path.into(),
         reason: reason.to_string(),
     }
 }
 
-fn foreign(path: &Path, reason: impl Into<String>) -> Error {
+fn foreign_error(path: &Path, reason: impl Into<String>) -> Error {
     Error::Foreign {
         path: path.into(),
         reason: reason.into(),
     }
 }
 
-pub(super) fn unusable(path: &Path, error: &io::Error) -> Error {
+pub(super) fn unusable_error(path: &Path, error: &io::Error) -> Error {
     Error::Unusable {
         path: path.into(),
         reason: error.to_string(),
     }
 }
 
-/// Whether a failed read shows that a file is corrupt or gone. An error of the device says nothing
-/// about the data, even where RocksDB reports it as corruption.
+/// Whether RocksDB's error shows that a file is corrupt or gone. An error of the device says
+/// nothing about the data, even where RocksDB reports it as corruption.
 pub(super) fn shows_damage(error: &rocksdb::Error) -> bool {
+    // RocksDB passes the operating system's error on only as text.
     let text = error.as_ref();
-    text.contains("No such file")
-        || (error.kind() == ErrorKind::Corruption && !text.contains("IO error"))
+    let is_file_missing = text.contains("No such file");
+    let is_corrupt = error.kind() == ErrorKind::Corruption && !text.contains("IO error");
+    is_file_missing || is_corrupt
 }
 
-/// What it means that RocksDB does not open the store in `path`.
+/// Classifies the error with which RocksDB has refused to open the store in `path`. An error that
+/// is not recognized counts as damage.
 pub(super) fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
-    let path = path.to_path_buf();
-    let reason = error.to_string();
-    let says = |texts: &[&str]| texts.iter().any(|text| reason.contains(text));
-    if says(&["No space left"]) {
-        Error::NoSpace { path, reason }
-    } else if says(&["While lock file", "lock hold by current process"]) {
-        Error::Locked { path }
-    } else if says(&[
+    const LOCKED: &[&str] = &["While lock file", "lock hold by current process"];
+    const FORBIDDEN: &[&str] = &[
         "Permission denied",
         "Read-only file system",
         "Operation not permitted",
-    ]) {
+    ];
+
+    // RocksDB passes the operating system's error on only as text.
+    let path = path.to_path_buf();
+    let reason = error.to_string();
+    let mentions_any = |texts: &[&str]| texts.iter().any(|text| reason.contains(text));
+    if reason.contains("No space left") {
+        Error::NoSpace { path, reason }
+    } else if mentions_any(LOCKED) {
+        Error::Locked { path }
+    } else if mentions_any(FORBIDDEN) {
         Error::Unusable { path, reason }
-    } else if says(&["IO error"]) && !shows_damage(error) {
+    } else if reason.contains("IO error") && !shows_damage(error) {
         Error::Io(reason)
     } else {
         Error::Damaged { path, reason }

@@ -8,10 +8,16 @@
 //! This corrects two wrong bytes at different offsets of their stripes, or one run of up to half a
 //! stripe.
 
+use std::ops::Range;
+
+/// A record is cut into about this many stripes, within the limits for their length.
 const STRIPES: usize = 64;
 const STRIPE_LEN_MIN: usize = 8;
-/// Half of this is a sector of a disk.
+/// With this length, a run of damage as long as a sector of a disk (4 KiB) can be corrected.
 const STRIPE_LEN_MAX: usize = 8 << 10;
+
+/// The parity cannot tell how a damaged record was written.
+pub(crate) struct Uncorrectable;
 
 /// The length of a stripe, and so of the parity: 2 to 3 % of most records.
 pub(crate) fn stripe_len(data_len: usize) -> usize {
@@ -20,19 +26,22 @@ pub(crate) fn stripe_len(data_len: usize) -> usize {
         .clamp(STRIPE_LEN_MIN, STRIPE_LEN_MAX)
 }
 
-/// The length of a record without its parity. `None` if no record has the length `len`.
-pub(crate) fn data_len(len: usize) -> Option<usize> {
-    let mut lens = [stripe_len(len), stripe_len(len) / 2]
+/// The length of a record without its parity. `None` if no record has the length `record_len`.
+pub(crate) fn data_len(record_len: usize) -> Option<usize> {
+    // The parity adds so little that it can at most double the stripe length of the data alone.
+    let parity_lens = [stripe_len(record_len), stripe_len(record_len) / 2];
+    parity_lens
         .into_iter()
-        .filter_map(|stripe| len.checked_sub(stripe));
-    lens.find(|data_len| data_len + stripe_len(*data_len) == len)
+        .filter_map(|parity_len| record_len.checked_sub(parity_len))
+        .find(|&data_len| data_len + stripe_len(data_len) == record_len)
 }
 
-/// The parity of the data that consist of `pieces`.
-pub(crate) fn of(pieces: &[&[u8]]) -> Vec<u8> {
-    let mut parity = vec![0; stripe_len(pieces.iter().map(|piece| piece.len()).sum())];
+/// Computes the parity of the data that consists of `pieces`.
+pub(crate) fn compute(pieces: &[&[u8]]) -> Vec<u8> {
+    let data_len = pieces.iter().map(|piece| piece.len()).sum();
+    let mut parity = vec![0; stripe_len(data_len)];
     for piece in pieces {
-        add_stripes(piece, &mut parity);
+        xor_stripes(piece, &mut parity);
         // What follows begins in the middle of a stripe.
         let shift = piece.len() % parity.len();
         parity.rotate_left(shift);
@@ -40,65 +49,95 @@ pub(crate) fn of(pieces: &[&[u8]]) -> Vec<u8> {
     parity
 }
 
-fn add_stripes(bytes: &[u8], sum: &mut [u8]) {
+/// Cuts `bytes` into stripes as long as `sum`, and XORs each of them into `sum`.
+fn xor_stripes(bytes: &[u8], sum: &mut [u8]) {
     for stripe in bytes.chunks(sum.len()) {
-        sum.iter_mut()
-            .zip(stripe)
-            .for_each(|(sum, byte)| *sum ^= byte);
+        for (sum_byte, byte) in sum.iter_mut().zip(stripe) {
+            *sum_byte ^= byte;
+        }
     }
 }
 
-/// Corrects `record`, if exactly one correction explains `mismatch`: the XOR of its stored and its
-/// actual CRC-32.
-pub(crate) fn correct(record: &mut [u8], mismatch: u32) -> Option<()> {
-    let stripe_len = record.len() - data_len(record.len())?;
-    let mut wrong_bits = vec![0; stripe_len];
-    add_stripes(record, &mut wrong_bits);
-    let wrong: Vec<usize> = (0..stripe_len).filter(|at| wrong_bits[*at] != 0).collect();
-    // A run can begin in one stripe and end in the next, so the parts on both sides of the widest
-    // gap are placed apart.
-    let widest = wrong.windows(2).max_by_key(|pair| pair[1] - pair[0]);
-    let (head, tail) =
-        wrong.split_at(widest.map_or(0, |gap| wrong.partition_point(|at| *at < gap[1])));
-    // A CRC is linear, so each change of the record changes it by a value of its own.
-    let effects = |part: &[usize]| {
-        let (Some(&first), Some(&last)) = (part.first(), part.last()) else {
-            return vec![0];
-        };
-        let change = crc32fast::hash(&wrong_bits[first..=last])
-            ^ crc32fast::hash(&vec![0; last + 1 - first]);
-        let effect = |end: usize| {
-            let mut crc = crc32fast::Hasher::new_with_initial(change);
-            crc.combine(&crc32fast::Hasher::new_with_initial_len(
-                0,
-                (record.len() - end) as u64,
-            ));
-            crc.finalize()
-        };
-        (last + 1..=record.len())
-            .step_by(stripe_len)
-            .map(effect)
-            .collect::<Vec<u32>>()
-    };
-    let heads = effects(head);
-    let tails = effects(tail);
-    // Each place that is tried could fit by chance, so parts that are far apart must be single
-    // bytes.
-    let places = |tail: usize| {
-        if wrong.len() <= 2 {
-            0..heads.len()
-        } else {
-            tail..heads.len().min(tail + 2)
+/// Corrects `record`, which ends with its parity, in place. `mismatch` is the XOR of its stored and
+/// its actual CRC-32.
+///
+/// # Errors
+/// If no correction explains `mismatch`, or several do. The record is then unchanged.
+pub(crate) fn correct(record: &mut [u8], mismatch: u32) -> Result<(), Uncorrectable> {
+    let stripe_len = record.len() - data_len(record.len()).ok_or(Uncorrectable)?;
+
+    // The syndrome has the wrong bits, at their offsets within a stripe.
+    let mut syndrome = vec![0; stripe_len];
+    xor_stripes(record, &mut syndrome);
+    let wrong_offsets: Vec<usize> = (0..stripe_len)
+        .filter(|&offset| syndrome[offset] != 0)
+        .collect();
+
+    // A run of damage can begin in one stripe and end in the next, so the low offsets and the high
+    // ones each get a stripe of their own.
+    let (low_offsets, high_offsets) = split_at_widest_gap(&wrong_offsets);
+    let low_changes = crc_change_by_stripe(low_offsets, &syndrome, record.len());
+    let high_changes = crc_change_by_stripe(high_offsets, &syndrome, record.len());
+
+    let mut solution = None;
+    for (high_stripe, high_change) in high_changes.iter().enumerate() {
+        for low_stripe in low_stripes_to_try(high_stripe, low_changes.len(), wrong_offsets.len()) {
+            if low_changes[low_stripe] ^ high_change != mismatch {
+                continue;
+            }
+            if solution.is_some() {
+                return Err(Uncorrectable);
+            }
+            solution = Some((low_stripe, high_stripe));
         }
-    };
-    let places = (0..tails.len()).flat_map(|tail| places(tail).map(move |head| (head, tail)));
-    let mut fitting = places.filter(|(head, tail)| heads[*head] ^ tails[*tail] == mismatch);
-    let (Some((head_stripe, tail_stripe)), None) = (fitting.next(), fitting.next()) else {
-        return None;
-    };
-    for (part, stripe) in [(head, head_stripe), (tail, tail_stripe)] {
-        part.iter()
-            .for_each(|at| record[stripe * stripe_len + at] ^= wrong_bits[*at]);
     }
-    Some(())
+    let (low_stripe, high_stripe) = solution.ok_or(Uncorrectable)?;
+
+    for (offsets, stripe) in [(low_offsets, low_stripe), (high_offsets, high_stripe)] {
+        for &offset in offsets {
+            record[stripe * stripe_len + offset] ^= syndrome[offset];
+        }
+    }
+    Ok(())
+}
+
+/// Splits ascending `offsets` between the two neighbours that are furthest apart. With fewer than
+/// two offsets, the first part is empty.
+fn split_at_widest_gap(offsets: &[usize]) -> (&[usize], &[usize]) {
+    let after_gap = (1..offsets.len()).max_by_key(|&index| offsets[index] - offsets[index - 1]);
+    offsets.split_at(after_gap.unwrap_or(0))
+}
+
+/// The stripes in which the low offsets may be wrong, if the high ones are wrong in `high_stripe`.
+///
+/// Each pair of stripes that is tried could fit the checksum by chance. So only two single bytes
+/// may lie anywhere; more must be one run, which ends in `high_stripe` or in the next stripe.
+fn low_stripes_to_try(high_stripe: usize, stripe_count: usize, wrong_bytes: usize) -> Range<usize> {
+    if wrong_bytes <= 2 {
+        0..stripe_count
+    } else {
+        high_stripe..stripe_count.min(high_stripe + 2)
+    }
+}
+
+/// For each stripe of a record: how its CRC-32 changes if the `syndrome`'s bits at `offsets` are
+/// flipped in that stripe. Without offsets, the result is a single zero.
+///
+/// A CRC is linear, so this change depends only on the flipped bits and on how many bytes follow.
+fn crc_change_by_stripe(offsets: &[usize], syndrome: &[u8], record_len: usize) -> Vec<u32> {
+    let (Some(&first), Some(&last)) = (offsets.first(), offsets.last()) else {
+        return vec![0];
+    };
+    let flipped_bits = &syndrome[first..=last];
+    let change_at_end =
+        crc32fast::hash(flipped_bits) ^ crc32fast::hash(&vec![0; flipped_bits.len()]);
+
+    let mut changes = Vec::new();
+    for damage_end in (last + 1..=record_len).step_by(syndrome.len()) {
+        let following_len = (record_len - damage_end) as u64;
+        let mut crc = crc32fast::Hasher::new_with_initial(change_at_end);
+        crc.combine(&crc32fast::Hasher::new_with_initial_len(0, following_len));
+        changes.push(crc.finalize());
+    }
+    changes
 }

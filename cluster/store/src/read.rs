@@ -1,40 +1,63 @@
-//! Reads and verifies records, wherever they lie.
+//! Reads and verifies records, in RocksDB and in the blob files.
+//!
+//! An entry is read in three steps: RocksDB's *value* is verified, which gives its *payload*; if
+//! that is a location, the record in the blob file is read and verified; then the shared bodies are
+//! read in the same way, and joined with the entry.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
-use std::convert::Infallible;
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 
 use bytes::{BufMut as _, Bytes};
-use rocksdb::{ColumnFamily, ReadOptions, ReadTier, Snapshot, WriteBatch};
+use prost::Message as _;
+use rocksdb::{ColumnFamily, DBRawIterator, ReadOptions, ReadTier, Snapshot, WriteBatch};
 use warren_cluster::GroupId;
 use warren_cluster::log::bodies::{BodyKey, Stripped};
 use warren_cluster::log::remains::Remains;
-use warren_cluster::log::{Error, LogEntry};
+use warren_cluster::log::{Error, LogEntry, ReplicaState};
 use warren_cluster::metrics::METRICS;
 
-use super::files::{self, Inspected, Place};
-use super::places::Key;
-use super::{RocksStore, keys, lock};
+use super::blob_index::BlobKey;
+use super::files::{self, BlobLocation};
+use super::open::{damage_error, shows_damage};
+use super::{RocksStore, keys};
 
-/// How a read goes about it.
+/// What a read sees, and what it may do to get it.
 #[derive(Clone, Copy)]
-pub(super) enum Mode<'a> {
+pub(super) enum ReadMode<'a> {
+    /// Sees the latest writes.
     Latest,
-    Within(&'a Snapshot<'a>),
-    /// Fails if it needs the disk.
+    /// Sees the database as it was at this RocksDB snapshot.
+    AtSnapshot(&'a Snapshot<'a>),
+    /// Sees the latest writes, but fails if it would have to wait for the disk.
     FromMemory,
-    /// RocksDB checks nothing, and so must cache nothing.
+    /// RocksDB does not verify the checksums of its blocks, and so must not cache them.
     Unverified,
 }
 
-impl Mode<'_> {
-    pub(super) fn options(self) -> ReadOptions {
+/// Which end of a key range is looked at.
+#[derive(Clone, Copy)]
+pub(super) enum RangeEnd {
+    First,
+    Last,
+}
+
+/// How much a read of several entries may return.
+#[derive(Clone, Copy)]
+pub(super) struct SizeLimit {
+    /// The limit for all entries together. The first entry may exceed it.
+    pub(super) bytes_max: usize,
+    /// Tells how many bytes an entry counts as.
+    pub(super) entry_len: fn(&Stripped) -> usize,
+}
+
+impl ReadMode<'_> {
+    fn options(self) -> ReadOptions {
         let mut options = ReadOptions::default();
         match self {
             Self::Latest => {}
-            Self::Within(snapshot) => options.set_snapshot(snapshot),
+            Self::AtSnapshot(snapshot) => options.set_snapshot(snapshot),
             Self::FromMemory => options.set_read_tier(ReadTier::BlockCache),
             Self::Unverified => {
                 options.set_verify_checksums(false);
@@ -43,30 +66,191 @@ impl Mode<'_> {
         }
         options
     }
+
+    fn may_wait_for_disk(self) -> bool {
+        !matches!(self, Self::FromMemory)
+    }
 }
 
 impl RocksStore {
-    /// Reads, and reads a second time if that finds damage. An entry that is removed or moved
-    /// during a read can seem to have lost a body or a file, so damage only counts if a snapshot
-    /// has it too. Other reads do without one, because it takes RocksDB's mutex.
-    pub(super) fn twice<T>(&self, read: impl Fn(Mode<'_>) -> Result<T, Error>) -> Result<T, Error> {
-        match read(Mode::Latest) {
-            Err(error) if error.is_damage() => loop {
-                let deletions = self.disk.files.deletions();
-                match read(Mode::Within(&self.disk.db.snapshot())) {
-                    Err(Error::Damaged { .. }) if deletions != self.disk.files.deletions() => {}
-                    again => return again,
-                }
-            },
-            first => first,
+    /// Calls `read`, and calls it again at a RocksDB snapshot if it reports damage.
+    ///
+    /// An entry that is removed or moved during a read can seem to have lost a body or a file, so
+    /// damage only counts if a snapshot has it too. The first attempt does without a snapshot,
+    /// because that takes RocksDB's mutex.
+    pub(super) fn read_confirming_damage<T>(
+        &self,
+        read: impl Fn(ReadMode<'_>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let first_attempt = read(ReadMode::Latest);
+        if !first_attempt.as_ref().is_err_and(Error::is_damage) {
+            return first_attempt;
+        }
+
+        loop {
+            let deletions_before = self.disk.files.deletion_count();
+            let snapshot = self.disk.db.snapshot();
+            let result = read(ReadMode::AtSnapshot(&snapshot));
+
+            // A snapshot does not keep upkeep from deleting a blob file.
+            let may_have_missed_file = matches!(result, Err(Error::Damaged { .. }))
+                && self.disk.files.deletion_count() != deletions_before;
+            if !may_have_missed_file {
+                return result;
+            }
         }
     }
 
-    pub(super) fn value(
+    /// Classifies RocksDB's error of a read as damage or as a failure of the device.
+    pub(super) fn read_error(&self, error: &rocksdb::Error) -> Error {
+        if shows_damage(error) {
+            damage_error(self.path(), error)
+        } else {
+            Error::Io(error.to_string())
+        }
+    }
+
+    /// An iterator over the keys within `bounds`. The caller must seek first.
+    fn iterator(
+        &self,
+        family: &ColumnFamily,
+        bounds: Range<Vec<u8>>,
+        mode: ReadMode<'_>,
+    ) -> DBRawIterator<'_> {
+        let mut options = mode.options();
+        options.set_iterate_range(bounds);
+        // A scan through a backlog must not evict the blocks that point reads need.
+        options.fill_cache(false);
+        self.disk.db.raw_iterator_cf_opt(family, options)
+    }
+
+    /// The first or the last stored key within `bounds`.
+    pub(super) fn find_key(
+        &self,
+        family: &ColumnFamily,
+        bounds: &Range<Vec<u8>>,
+        end: RangeEnd,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        self.read_confirming_damage(|mode| {
+            let mut rows = self.iterator(family, bounds.clone(), mode);
+            match end {
+                RangeEnd::First => rows.seek_to_first(),
+                RangeEnd::Last => rows.seek_to_last(),
+            }
+            rows.status().map_err(|error| self.read_error(&error))?;
+            Ok(rows.key().map(<[u8]>::to_vec))
+        })
+    }
+
+    /// Adds to `groups` each group that has a replica state within `bounds`. After an error,
+    /// `groups` has those that were found before it.
+    pub(super) fn read_groups(
+        &self,
+        family: &ColumnFamily,
+        bounds: Range<Vec<u8>>,
+        mode: ReadMode<'_>,
+        groups: &mut BTreeSet<GroupId>,
+    ) -> Result<(), Error> {
+        let mut rows = self.iterator(family, bounds, mode);
+        rows.seek_to_first();
+        while let Some(key) = rows.key() {
+            if let Some(group) = keys::state_group(key) {
+                groups.insert(group);
+            }
+            rows.next();
+        }
+        rows.status().map_err(|error| self.read_error(&error))
+    }
+
+    /// Parses each key and payload within `bounds`, and passes the result to `visit`. If damage
+    /// makes the read start again, `visit` sees the first records twice.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`] if a value is corrupt, or `parse` returns `None`.
+    pub(super) fn visit_records<T>(
+        &self,
+        family: &ColumnFamily,
+        bounds: Range<Vec<u8>>,
+        parse: impl Fn(&[u8], &[u8]) -> Option<T>,
+        visit: impl Fn(T),
+    ) -> Result<(), Error> {
+        let corrupt = || damage_error(self.path(), "a reference to a body is corrupt");
+        self.read_confirming_damage(|mode| {
+            let mut rows = self.iterator(family, bounds.clone(), mode);
+            rows.seek_to_first();
+            while let Some((key, value)) = rows.item() {
+                let payload = self
+                    .verified_payload(family, key, value)
+                    .ok_or_else(corrupt)?;
+                let record = parse(key, &payload).ok_or_else(corrupt)?;
+                visit(record);
+                rows.next();
+            }
+            rows.status().map_err(|error| self.read_error(&error))
+        })
+    }
+
+    /// Reads the payload of a replica state or of a snapshot chunk. `corrupt` makes the error for a
+    /// wrong checksum.
+    pub(super) fn read_record(
         &self,
         family: &ColumnFamily,
         key: &[u8],
-        mode: Mode<'_>,
+        mode: ReadMode<'_>,
+        corrupt: impl Fn() -> Error,
+    ) -> Result<Option<Bytes>, Error> {
+        let found = self.disk.db.get_pinned_cf_opt(family, key, &mode.options());
+        let Some(value) = found.map_err(|error| self.read_error(&error))? else {
+            return Ok(None);
+        };
+        let payload = self
+            .verified_payload(family, key, &value)
+            .ok_or_else(corrupt)?;
+        Ok(Some(payload.into_owned().into()))
+    }
+
+    pub(super) fn read_state(
+        &self,
+        group: GroupId,
+        mode: ReadMode<'_>,
+    ) -> Result<Option<ReplicaState>, Error> {
+        self.read_state_at(self.replicas_family(), &keys::state(group), group, mode)
+    }
+
+    /// Reads the second copy of a replica's state, which lies in the entries' family.
+    pub(super) fn read_state_copy(
+        &self,
+        group: GroupId,
+        mode: ReadMode<'_>,
+    ) -> Result<Option<ReplicaState>, Error> {
+        let key = keys::second_copy(&keys::state(group));
+        self.read_state_at(self.entries_family(), &key, group, mode)
+    }
+
+    fn read_state_at(
+        &self,
+        family: &ColumnFamily,
+        key: &[u8],
+        group: GroupId,
+        mode: ReadMode<'_>,
+    ) -> Result<Option<ReplicaState>, Error> {
+        let corrupt = || Error::CorruptRecord {
+            group,
+            what: "replica state".to_owned(),
+        };
+        let Some(payload) = self.read_record(family, key, mode, corrupt)? else {
+            return Ok(None);
+        };
+        let state = ReplicaState::decode(payload).map_err(|_| corrupt())?;
+        Ok(Some(state))
+    }
+
+    /// Reads a value from RocksDB, without verifying the store's own checksum in it.
+    pub(super) fn read_value(
+        &self,
+        family: &ColumnFamily,
+        key: &[u8],
+        mode: ReadMode<'_>,
     ) -> Result<Option<Vec<u8>>, Error> {
         self.disk
             .db
@@ -74,9 +258,9 @@ impl RocksStore {
             .map_err(|error| self.read_error(&error))
     }
 
-    /// Checks a value from RocksDB and returns its payload. An entry that its parity corrects is
-    /// also written anew.
-    pub(super) fn payload<'a>(
+    /// Verifies a value from RocksDB and returns its payload; `None` if it is corrupt beyond what
+    /// its parity can correct. A corrected entry is also written back.
+    pub(super) fn verified_payload<'a>(
         &self,
         family: &ColumnFamily,
         key: &[u8],
@@ -85,298 +269,261 @@ impl RocksStore {
         if let Some(payload) = keys::decode_record(key, value) {
             return Some(Cow::Borrowed(payload));
         }
-        let corrected = self.correct(key, value)?;
-        let payload = Cow::Owned(keys::decode_record(key, &corrected)?.to_vec());
-        let _writing = lock(&self.disk.journal);
-        if key.len() == keys::ENTRY_KEY_LEN
-            && self.value(family, key, Mode::Unverified) == Ok(Some(value.to_vec()))
-        {
-            let mut batch = WriteBatch::default();
-            batch.single_delete_cf(family, key);
-            batch.put_cf(family, key, corrected);
-            // If this fails or a crash undoes it, the next read corrects the value again.
-            let _ = self.disk.db.write(batch);
-        }
-        Some(payload)
+
+        let corrected = self.correct_and_report(key, value)?;
+        let payload = keys::decode_record(key, &corrected)?.to_vec();
+        self.write_back_correction(family, key, value, &corrected);
+        Some(Cow::Owned(payload))
     }
 
-    fn correct(&self, key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
-        let corrected = keys::corrected(key, value)?;
-        tracing::warn!(path = %self.path().display(), "a damaged record is corrected from its parity: check the disk");
+    /// Replaces an entry's `damaged_value` in RocksDB, unless a commit has changed the entry since
+    /// it was read. Does nothing for other records than entries.
+    fn write_back_correction(
+        &self,
+        family: &ColumnFamily,
+        key: &[u8],
+        damaged_value: &[u8],
+        corrected_value: &[u8],
+    ) {
+        // No commit may come between the comparison and the write.
+        let _no_commits = self.disk.journal.lock();
+        if key.len() != keys::ENTRY_KEY_LEN {
+            return;
+        }
+        let Ok(Some(current_value)) = self.read_value(family, key, ReadMode::Unverified) else {
+            return;
+        };
+        if current_value != damaged_value {
+            return;
+        }
+
+        let mut batch = WriteBatch::default();
+        batch.single_delete_cf(family, key);
+        batch.put_cf(family, key, corrected_value);
+        // If this fails or a crash undoes it, the next read corrects the value again.
+        let _ = self.disk.db.write(batch);
+    }
+
+    /// Corrects a corrupt value from its parity, and if that succeeds, warns the operator.
+    fn correct_and_report(&self, key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
+        let corrected = keys::correct_record(key, value)?;
+        tracing::warn!(
+            path = %self.path().display(),
+            "a damaged record is corrected from its parity: check the disk"
+        );
         METRICS.corrections.inc();
         Some(corrected)
     }
 
-    /// The payload of an entry or a body, from the payload that RocksDB has for it. `None` if it is
-    /// corrupt.
-    pub(super) fn follow(
+    /// Returns the payload of an entry or a body, given the payload that RocksDB has for it: that
+    /// is either the payload itself, or its location in a blob file. `None` if the record in the
+    /// blob file is corrupt.
+    pub(super) fn load_payload(
         &self,
         key: &[u8],
-        stored: &[u8],
-        mode: Mode<'_>,
+        payload_or_location: &[u8],
+        mode: ReadMode<'_>,
     ) -> Result<Option<Bytes>, Error> {
-        let Some(place) = Place::decode(stored) else {
-            return Ok(Some(Bytes::copy_from_slice(stored)));
+        let Some(location) = BlobLocation::decode(payload_or_location) else {
+            return Ok(Some(Bytes::copy_from_slice(payload_or_location)));
         };
-        let mut value = self.read_file(place, mode)?;
+
+        let mut value = self.read_blob(location, mode)?;
         if keys::decode_record(key, &value).is_none() {
-            let Some(corrected) = self.correct(key, &value) else {
+            let Some(corrected) = self.correct_and_report(key, &value) else {
                 return Ok(None);
             };
-            self.disk
-                .places()
-                .files
-                .entry(place.file)
-                .and_modify(|usage| usage.has_corrections = true);
+            self.disk.blob_index().note_correction(location.file);
             value = corrected;
         }
+
         let value = Bytes::from(value);
         Ok(Some(value.slice_ref(files::payload(&value))))
     }
 
-    fn read_file(&self, place: Place, mode: Mode<'_>) -> Result<Vec<u8>, Error> {
-        self.disk
-            .files
-            .read(place, !matches!(mode, Mode::FromMemory))
-            .map_err(|error| {
-                let reason = format!(
-                    "cannot read {}: {error}",
-                    self.disk.files.path(place.file).display()
-                );
-                match error.kind() {
-                    io::ErrorKind::NotFound => Error::Damaged {
-                        path: self.path().into(),
-                        reason,
-                    },
-                    _ => Error::Io(reason),
-                }
-            })
+    /// Reads a value from a blob file, without verifying it. A missing file counts as damage.
+    pub(super) fn read_blob(
+        &self,
+        location: BlobLocation,
+        mode: ReadMode<'_>,
+    ) -> Result<Vec<u8>, Error> {
+        let files = &self.disk.files;
+        let result = if mode.may_wait_for_disk() {
+            files.read(location)
+        } else {
+            files.read_from_page_cache(location)
+        };
+
+        result.map_err(|error| {
+            let reason = format!(
+                "cannot read {}: {error}",
+                files.path(location.file).display()
+            );
+            if error.kind() == io::ErrorKind::NotFound {
+                damage_error(self.path(), reason)
+            } else {
+                Error::Io(reason)
+            }
+        })
     }
 
-    /// Like [`RocksStore::follow`], from RocksDB's value.
-    pub(super) fn resolve(
+    /// Verifies RocksDB's `value` for an entry or a body, and returns the payload of that record
+    /// from wherever it lies. `None` if it is corrupt.
+    fn resolve_value(
         &self,
         key: &[u8],
         value: &[u8],
-        mode: Mode<'_>,
+        mode: ReadMode<'_>,
     ) -> Result<Option<Bytes>, Error> {
-        self.payload(self.entries(), key, value)
-            .map_or(Ok(None), |stored| self.follow(key, &stored, mode))
-    }
-
-    /// `None` if the body is missing or corrupt.
-    pub(super) fn read_body(&self, key: &BodyKey, mode: Mode<'_>) -> Result<Option<Bytes>, Error> {
-        let encoded = keys::body(key);
-        let value = self.value(self.entries(), &keys::body(key), mode)?;
-        let body = value.map_or(Ok(None), |value| self.resolve(&encoded, &value, mode));
-        if !matches!(body, Ok(Some(_))) && !matches!(mode, Mode::FromMemory) {
-            self.disk.places().note_damage(Key::Body(Box::new(*key)));
+        match self.verified_payload(self.entries_family(), key, value) {
+            Some(payload_or_location) => self.load_payload(key, &payload_or_location, mode),
+            None => Ok(None),
         }
-        body
     }
 
-    /// Decodes the entry that RocksDB has this key and value for.
-    pub(super) fn decode(
+    /// Reads a shared body; `None` if it is missing or corrupt. A body that cannot be read is
+    /// marked as damaged, so that its next holder writes it again.
+    pub(super) fn read_body(
+        &self,
+        key: &BodyKey,
+        mode: ReadMode<'_>,
+    ) -> Result<Option<Bytes>, Error> {
+        let record_key = keys::body(key);
+        let result = match self.read_value(self.entries_family(), &record_key, mode)? {
+            Some(value) => self.resolve_value(&record_key, &value, mode),
+            None => Ok(None),
+        };
+
+        // A read that may not wait for the disk also fails on an intact body.
+        let has_failed = !matches!(result, Ok(Some(_)));
+        if has_failed && mode.may_wait_for_disk() {
+            self.disk.blob_index().note_damage(BlobKey::body(key));
+        }
+        result
+    }
+
+    /// Decodes the entry for which RocksDB has this key and value, without its shared bodies.
+    fn decode_entry(
         &self,
         key: &[u8],
         value: &[u8],
-        mode: Mode<'_>,
+        mode: ReadMode<'_>,
     ) -> Result<Stripped, Error> {
         let (group, index) = keys::entry_group(key)
             .zip(keys::entry_index(key))
             .unwrap_or_default();
         let payload = self
-            .resolve(key, value, mode)
+            .resolve_value(key, value, mode)
             .map_err(|error| entry_error(group, index, error))?;
         payload
             .and_then(|payload| keys::split_entry(index, &payload))
             .ok_or(Error::Corrupt { group, index })
     }
 
+    /// Reads an entry without its shared bodies; `None` if it is not stored.
     pub(super) fn read_stripped(
         &self,
-        (group, generation, index): (GroupId, u32, u64),
-        mode: Mode<'_>,
+        group: GroupId,
+        generation: u32,
+        index: u64,
+        mode: ReadMode<'_>,
     ) -> Result<Option<Stripped>, Error> {
         let key = keys::entry(group, generation, index);
-        let value = self
-            .value(self.entries(), &key, mode)
-            .map_err(|error| entry_error(group, index, error))?;
-        value
-            .map(|value| self.decode(&key, &value, mode))
-            .transpose()
+        let found = self.read_value(self.entries_family(), &key, mode);
+        let Some(value) = found.map_err(|error| entry_error(group, index, error))? else {
+            return Ok(None);
+        };
+        self.decode_entry(&key, &value, mode).map(Some)
     }
 
+    /// Reads an entry with its shared bodies; `None` if it is not stored.
     pub(super) fn read_entry(
         &self,
-        at: (GroupId, u32, u64),
-        mode: Mode<'_>,
+        group: GroupId,
+        generation: u32,
+        index: u64,
+        mode: ReadMode<'_>,
     ) -> Result<Option<LogEntry>, Error> {
-        self.read_stripped(at, mode)?
-            .map(|stripped| join(at.0, stripped, |key| self.read_body(key, mode)))
-            .transpose()
+        let Some(stripped) = self.read_stripped(group, generation, index, mode)? else {
+            return Ok(None);
+        };
+        join_bodies(group, stripped, |key| self.read_body(key, mode)).map(Some)
     }
 
-    /// Reads the entries in `range` while `len` of them is within `bytes_max` together, and passes
-    /// each through `finish`.
+    /// Reads the stored entries in `indexes`, ascending and up to `limit`, and returns what
+    /// `finish` makes of each.
     pub(super) fn read_range<T>(
         &self,
-        (group, generation, range): (GroupId, u32, Range<u64>),
-        (bytes_max, len): (usize, fn(&Stripped) -> usize),
-        finish: impl Fn(Stripped, Mode<'_>) -> Result<T, Error>,
+        group: GroupId,
+        generation: u32,
+        indexes: Range<u64>,
+        limit: SizeLimit,
+        finish: impl Fn(Stripped, ReadMode<'_>) -> Result<T, Error>,
     ) -> Result<Vec<T>, Error> {
-        if range.is_empty() {
+        if indexes.is_empty() {
             return Ok(Vec::new());
         }
-        let bound = |index| keys::entry(group, generation, index).to_vec();
-        self.twice(|mode| {
-            let mut rows = self.rows(self.entries(), bound(range.start)..bound(range.end), mode);
-            let mut found = Vec::new();
-            let mut bytes = 0;
-            let mut next = range.start;
+
+        self.read_confirming_damage(|mode| {
+            let bounds = keys::entry_range(group, generation, &indexes);
+            let mut rows = self.iterator(self.entries_family(), bounds, mode);
+            let mut entries = Vec::new();
+            let mut total_bytes = 0;
+            let mut next_index = indexes.start;
+
             rows.seek_to_first();
             while let Some((key, value)) = rows.item() {
-                let fits = |len: usize| found.is_empty() || bytes + len <= bytes_max;
-                let place = keys::decode_record(key, value).and_then(Place::decode);
-                if !fits(place.map_or(0, |place| place.len as usize)) {
+                let fits = |len: usize| entries.is_empty() || total_bytes + len <= limit.bytes_max;
+
+                // A record that is too long is not even read from its blob file.
+                let location = keys::decode_record(key, value).and_then(BlobLocation::decode);
+                let blob_len = location.map_or(0, |location| location.len as usize);
+                if !fits(blob_len) {
                     break;
                 }
-                let stripped = self.decode(key, value, mode)?;
-                if !fits(len(&stripped)) {
+
+                let stripped = self.decode_entry(key, value, mode)?;
+                let entry_len = (limit.entry_len)(&stripped);
+                if !fits(entry_len) {
                     break;
                 }
-                bytes += len(&stripped);
-                next = stripped.entry.index + 1;
-                found.push(finish(stripped, mode)?);
+
+                total_bytes += entry_len;
+                next_index = stripped.entry.index + 1;
+                entries.push(finish(stripped, mode)?);
                 rows.next();
             }
+
             rows.status()
-                .map_err(|error| entry_error(group, next, self.read_error(&error)))?;
-            Ok(found)
-        })
-    }
-
-    /// See [`warren_cluster::log::LogStore::remains`]. With `skips_unreadable`, what the device
-    /// cannot read is damage.
-    pub(super) fn read_remains(
-        &self,
-        key: &[u8],
-        index: u64,
-        skips_unreadable: bool,
-    ) -> Result<Option<Remains>, Error> {
-        let Some(Inspected {
-            payload,
-            damage,
-            spare,
-        }) = self.inspect(key, skips_unreadable)?
-        else {
-            return Ok(None);
-        };
-        let whole = spare.as_ref().unwrap_or(&payload);
-        let (Some(head), mut bodies) = (keys::split_entry(index, whole), BTreeMap::new()) else {
-            return Ok(None);
-        };
-        for reference in &head.references {
-            bodies.extend(
-                self.inspect(&keys::body(&reference.key), skips_unreadable)?
-                    .map(|body| (reference.key, body)),
-            );
-        }
-        // The damage is put together in the same way as the data.
-        let join = |own: &Bytes, part: fn(&Inspected) -> &[u8]| {
-            let entry = LogEntry {
-                data: own.slice(whole.len() - head.entry.data.len()..),
-                ..head.entry
-            };
-            let Ok(joined) = Stripped {
-                entry,
-                references: head.references.clone(),
-            }
-            .join(|key, out| {
-                out.put_slice(bodies.get(key).map_or(&[], part));
-                Ok::<_, Infallible>(())
-            });
-            joined
-        };
-        let both = join(&payload, |body| &body.payload).zip(join(&damage, |body| &body.damage));
-        let (Some((mut remains, damage)), mut end) = (both, 0) else {
-            return Ok(None);
-        };
-        for run in damage.entry.data.chunk_by(u8::eq) {
-            end += run.len();
-            remains
-                .holes
-                .extend((run[0] == 1).then(|| end - run.len()..end));
-        }
-        Ok(if spare.is_some() {
-            remains.restore(&head.entry.data)
-        } else {
-            Some(remains)
-        })
-    }
-
-    /// The record of an entry or a body, which may be damaged. `None` if nothing of it is found.
-    fn inspect(&self, key: &[u8], skips_unreadable: bool) -> Result<Option<Inspected>, Error> {
-        let read = self.twice(|mode| {
-            // A damaged table may have left the second copy of the place.
-            let (family, stored_key) = match self.value(self.entries(), key, mode) {
-                Err(error) if error.is_damage() => (self.replicas(), keys::place(key)),
-                _ => (self.entries(), key.to_vec()),
-            };
-            let value = self.value(family, &stored_key, mode)?.unwrap_or_default();
-            let Some(stored) = self.payload(family, &stored_key, &value) else {
-                return Ok(None);
-            };
-            let intact = |payload: Bytes| Inspected {
-                damage: vec![0; payload.len()].into(),
-                payload,
-                spare: None,
-            };
-            let Some(place) = Place::decode(&stored) else {
-                return Ok(Some(intact(stored.into_owned().into())));
-            };
-            let value = match self.read_file(place, mode) {
-                Err(Error::Io(_)) if skips_unreadable => self.disk.files.read_pages(place),
-                read => read?,
-            };
-            let is_intact = keys::decode_record(key, &value).is_some();
-            Ok(
-                match if is_intact {
-                    Some(value.clone())
-                } else {
-                    keys::corrected(key, &value)
-                } {
-                    Some(value) => Some(intact(Bytes::copy_from_slice(files::payload(&value)))),
-                    None => files::inspect(key, &value.into()),
-                },
-            )
-        });
-        read.or_else(|error| {
-            if error.is_damage() {
-                Ok(None)
-            } else {
-                Err(error)
-            }
+                .map_err(|error| entry_error(group, next_index, self.read_error(&error)))?;
+            Ok(entries)
         })
     }
 }
 
-/// Makes an entry of `group` whole with the bodies that `read` returns.
-pub(super) fn join(
+/// Makes an entry of `group` whole with the bodies that `read_body` returns.
+///
+/// # Errors
+/// [`Error::Corrupt`] if a body is missing or does not fit, and the errors of `read_body`.
+pub(super) fn join_bodies(
     group: GroupId,
     stripped: Stripped,
-    read: impl Fn(&BodyKey) -> Result<Option<Bytes>, Error>,
+    read_body: impl Fn(&BodyKey) -> Result<Option<Bytes>, Error>,
 ) -> Result<LogEntry, Error> {
     let index = stripped.entry.index;
-    let joined =
-        stripped.join(|key, out| read(key).map(|body| out.put_slice(&body.unwrap_or_default())));
-    let joined = joined.map_err(|error| entry_error(group, index, error))?;
+    let joined = stripped.join(|key, out| {
+        if let Some(body) = read_body(key)? {
+            out.put_slice(&body);
+        }
+        Ok(())
+    });
     joined
+        .map_err(|error| entry_error(group, index, error))?
         .and_then(Remains::whole)
         .ok_or(Error::Corrupt { group, index })
 }
 
-/// Makes an error of the device name the entry that was being read.
+/// Makes an error of the device name the entry that was being read. Other errors stay as they are.
 fn entry_error(group: GroupId, index: u64, error: Error) -> Error {
     match error {
         Error::Io(reason) => Error::Unreadable {
@@ -384,6 +531,6 @@ fn entry_error(group: GroupId, index: u64, error: Error) -> Error {
             index,
             reason,
         },
-        damage => damage,
+        other => other,
     }
 }

@@ -14,11 +14,11 @@
 //!
 //! # States
 //!
-//! | the store is | if | a start |
-//! |---|---|---|
-//! | new | nothing shows that it ever had a write | lets RocksDB create it |
-//! | complete | `last` is at least the last write that is known to be synced | replays, and drops the rest as a torn tail |
-//! | incomplete | a synced write is nowhere, or nobody can tell: a [`Loss`] | changes nothing, and reports damage |
+//! - *New:* nothing shows that the store ever had a write. A start lets RocksDB create it.
+//! - *Complete:* `last` is at least the last write that is known to be synced. A start replays up
+//!   to there, and drops the rest as a torn tail.
+//! - *Incomplete:* a synced write is nowhere, or nobody can tell (a [`Loss`]). A start changes
+//!   nothing, and reports damage.
 //!
 //! A [`DamagedStore`](crate::DamagedStore) reads an incomplete store, with the writes behind its
 //! gaps too. A missing write may have held any group's vote or entries, so none of its replicas
@@ -57,17 +57,17 @@ use self::tables::{Flushed, LastWrite};
 pub(super) use self::wal::SUFFIX as LOG_SUFFIX;
 use self::wal::{Condition, Position, Wal};
 use super::Error;
-use super::files::{Appender, Files, PAGE_LEN};
+use super::files::{Appender, BlobFiles, PAGE_LEN};
 use super::journal::{self, RING, SYNCED};
 use super::mark::{self, Mark, StoreId};
-use super::open::unusable;
+use super::open::unusable_error;
 
 mod journals;
 mod logged;
 mod tables;
 mod wal;
 
-/// What recovery has found in a store. To find that changes nothing.
+/// What an analysis of a store's files has found. The analysis itself changes nothing.
 pub(super) struct Recovery {
     pub(super) state: State,
     /// The latest value of the store's identity, or why it cannot be read.
@@ -75,11 +75,14 @@ pub(super) struct Recovery {
     writes: Writes,
 }
 
-/// See the table in the module's description.
+/// Whether a store has all the writes that it had synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
+    /// Nothing shows that the store ever had a write.
     New,
+    /// The store has every write up to `last`, and no later one is known to have been synced.
     Complete { last: Mark },
+    /// A synced write is missing, or may be.
     Incomplete(Loss),
 }
 
@@ -94,13 +97,13 @@ pub(super) enum Loss {
     UnknownStart,
 }
 
-/// How recovery treats what the device cannot read.
+/// How a store treats data that the device fails to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Unreadable {
-    /// Recovery fails: an error of the device says nothing about the data.
-    Fails,
-    /// An operator has given it up.
-    IsDamaged,
+pub enum UnreadablePolicy {
+    /// The read fails: an error of the device says nothing about the data, and may pass.
+    Fail,
+    /// The data counts as damaged, because an operator has given it up.
+    TreatAsDamage,
 }
 
 /// The writes that the tables lack, in whole or in part.
@@ -121,14 +124,15 @@ struct Writes {
     torn: Vec<Mark>,
 }
 
+/// One copy of a write, and where it was found.
 struct WriteCopy {
     write: LoggedWrite,
-    source: Source,
+    source: CopySource,
 }
 
 /// Where a copy of a write lies.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Source {
+enum CopySource {
     /// In a journal in this file.
     Journal(PathBuf),
     Wal,
@@ -136,15 +140,30 @@ enum Source {
     DamagedWal,
 }
 
+/// Whether the write-ahead log is known to begin where the tables end.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WalStart {
+    /// A write that is missing between the two would show as a gap in the numbers.
+    Known,
+    /// Writes may be missing between the two without a trace.
+    Unknown,
+}
+
 impl Recovery {
     /// Reads the write-ahead log and the journals of the store with these `files` and `tables`.
-    pub(super) fn of(files: &Files, tables: Tables, unreadable: Unreadable) -> Result<Self, Error> {
+    pub(super) fn analyze(
+        files: &BlobFiles,
+        tables: Tables,
+        unreadable: UnreadablePolicy,
+    ) -> Result<Self, Error> {
         let directory = &files.directory;
         let wal = Wal::read(directory, tables.first_live_log, unreadable)?;
-        let ring = unreadable.read(&directory.join(RING))?;
-        let blob_files = files.list().map_err(|error| unusable(directory, &error))?;
+        let ring = unreadable.read_file(&directory.join(RING))?;
+        let blob_files = files
+            .list()
+            .map_err(|error| unusable_error(directory, &error))?;
 
-        let mut synced = journal::decode_synced(&unreadable.read(&directory.join(SYNCED))?);
+        let mut synced = journal::decode_synced(&unreadable.read_file(&directory.join(SYNCED))?);
         if !blob_files.is_empty() {
             // The first write, which is synced, has no records.
             synced = synced.max(1);
@@ -157,11 +176,11 @@ impl Recovery {
 
         let state = match store_id(&tables, &wal, &ring) {
             Some(store_id) => {
-                let is_start_known = writes.add_wal(&tables, &wal, &store_id);
+                let wal_start = writes.add_wal(&tables, &wal, &store_id);
                 writes.add_journals(files, &blob_files, &ring, &store_id, unreadable)?;
                 if !wal.exists {
                     State::Incomplete(Loss::NoLog)
-                } else if !is_start_known {
+                } else if wal_start == WalStart::Unknown {
                     State::Incomplete(Loss::UnknownStart)
                 } else {
                     writes.state()
@@ -171,14 +190,8 @@ impl Recovery {
             None => writes.state(),
         };
 
-        let intact = wal
-            .batches
-            .iter()
-            .filter(|batch| batch.condition == Condition::Intact);
-        let identity = match intact
-            .rev()
-            .find_map(|batch| logged::identity_in(&batch.bytes))
-        {
+        let logged_identity = wal.intact_batches().rev().find_map(logged::identity_in);
+        let identity = match logged_identity {
             Some(value) => Ok(Some(value.to_vec())),
             None => tables.identity,
         };
@@ -197,7 +210,7 @@ impl Recovery {
 
     /// Leaves RocksDB a write-ahead log that has been checked, and the rest in durable journals.
     /// This comes before an open for writing.
-    pub(super) fn prepare(&self, files: &Files) -> io::Result<()> {
+    pub(super) fn prepare(&self, files: &BlobFiles) -> io::Result<()> {
         let last = match self.state {
             State::New => return Ok(()),
             State::Complete { last } => last,
@@ -208,9 +221,11 @@ impl Recovery {
         let mut needs_journal = false;
         for copy in self.writes.to_replay() {
             match &copy.source {
-                Source::Journal(path) => _ = journal_files.insert(path),
-                Source::Wal => needs_journal = true,
-                Source::DamagedWal => unreachable!("a damaged write is not replayed"),
+                CopySource::Journal(path) => {
+                    journal_files.insert(path);
+                }
+                CopySource::Wal => needs_journal = true,
+                CopySource::DamagedWal => unreachable!("a damaged write is not replayed"),
             }
         }
         for path in journal_files {
@@ -232,12 +247,16 @@ impl Recovery {
             );
             wal::cut(&files.directory, position)?;
         }
-        for torn in self
-            .writes
-            .torn
-            .iter()
-            .filter(|torn| torn.number > last.number)
-        {
+        self.remove_torn_writes(files, last)
+    }
+
+    /// Cuts the torn writes after `last` off their blob files, because their numbers are used
+    /// again.
+    fn remove_torn_writes(&self, files: &BlobFiles, last: Mark) -> io::Result<()> {
+        for torn in &self.writes.torn {
+            if torn.number <= last.number {
+                continue;
+            }
             tracing::warn!(
                 write = torn.number,
                 "the last write is unreadable in part, and is dropped as a torn tail"
@@ -251,28 +270,24 @@ impl Recovery {
 
     /// Puts all writes that are to be replayed into a journal in a new blob file, which upkeep
     /// deletes later.
-    fn write_journal(&self, files: &Files, last: Mark) -> io::Result<()> {
+    fn write_journal(&self, files: &BlobFiles, last: Mark) -> io::Result<()> {
         let mut batches = Vec::new();
         for copy in self.writes.to_replay() {
             journal::put_batch(&mut batches, copy.write.batch());
         }
-        let file_max = files.list()?.into_keys().max().unwrap_or(0);
-        let number = journal::next_file_after(file_max.max(last.file));
+        let highest_file = files.list()?.into_keys().max().unwrap_or(0);
+        let number = journal::next_file_after(highest_file.max(last.file));
 
         let mut out = Appender::new(File::create_new(files.path(number))?, number, 0);
-        let written = journal::append(
-            &mut out,
-            &last.store_id,
-            self.writes.kept.number + 1,
-            &batches,
-        )
-        .and_then(|()| out.finish())
-        .and_then(|file| file.sync_data());
-        if written.is_err() {
-            // A start that waits for room tries again and again.
+        let first_number = self.writes.kept.number + 1;
+        let result = journal::append(&mut out, &last.store_id, first_number, &batches)
+            .and_then(|()| out.finish())
+            .and_then(|file| file.sync_data());
+        if let Err(error) = result {
+            // A start that waits for room tries again and again, and must not pile up files.
             let _ = fs::remove_file(files.path(number));
+            return Err(error);
         }
-        written?;
         files.sync_directory()
     }
 
@@ -301,14 +316,12 @@ impl Recovery {
             State::Incomplete(_) => return Ok(false),
         };
         let found = [
-            LastWrite::of_replicas(db, Unreadable::Fails)?,
-            LastWrite::of_entries(db, Unreadable::Fails)?,
+            LastWrite::of_replicas(db, UnreadablePolicy::Fail)?,
+            LastWrite::of_entries(db, UnreadablePolicy::Fail)?,
         ];
         // A mark in a damaged table does not count.
-        Ok(found.contains(&expected)
-            && found
-                .iter()
-                .all(|last| [expected, LastWrite::Unknown].contains(last)))
+        let disagrees = |last: &LastWrite| *last != expected && *last != LastWrite::Unknown;
+        Ok(found.contains(&expected) && !found.iter().any(disagrees))
     }
 
     /// Gives `db`, which has only the tables, all that is left of the other writes. That stays in
@@ -324,12 +337,14 @@ impl Recovery {
 
         for (&number, WriteCopy { write, source }) in self.writes.copies.range(..=end) {
             let batch = match source {
-                Source::Journal(_) | Source::Wal => write.unflushed_part(db, &self.writes.flushed),
-                Source::DamagedWal if number <= self.writes.synced => {
+                CopySource::Journal(_) | CopySource::Wal => {
+                    write.unflushed_part(db, &self.writes.flushed)
+                }
+                CopySource::DamagedWal if number <= self.writes.synced => {
                     write.verified_part(db, &self.writes.flushed)
                 }
                 // A power cut has torn this write, and nobody relies on it.
-                Source::DamagedWal => continue,
+                CopySource::DamagedWal => continue,
             };
             db.write_opt(batch, &options)?;
         }
@@ -338,10 +353,8 @@ impl Recovery {
 }
 
 impl Writes {
-    /// Finds out how far RocksDB gets on its own, and collects the writes of `wal`. Returns whether
-    /// it is certain that no write is missing between the tables and the first of those that the
-    /// numbers would not show.
-    fn add_wal(&mut self, tables: &Tables, wal: &Wal, store_id: &StoreId) -> bool {
+    /// Finds out how far RocksDB gets on its own, and collects the writes of `wal`.
+    fn add_wal(&mut self, tables: &Tables, wal: &Wal, store_id: &StoreId) -> WalStart {
         // Besides writes, the log has corrections of single values. They have no mark, and are made
         // again if they are lost.
         let mut found = Vec::new();
@@ -392,26 +405,31 @@ impl Writes {
                 }
             }
             let source = if batch.condition == Condition::Damaged {
-                Source::DamagedWal
+                CopySource::DamagedWal
             } else {
-                Source::Wal
+                CopySource::Wal
             };
             self.add(write, source);
         }
         for file in &wal.broken_files {
             self.synced = self.synced.max(mark::last_synced_in(file, store_id));
         }
-        tables.are_known() || is_beginning_whole
+
+        if tables.are_known() || is_beginning_whole {
+            WalStart::Known
+        } else {
+            WalStart::Unknown
+        }
     }
 
     /// Collects the writes after `kept` from the ring and from the `blob_files`.
     fn add_journals(
         &mut self,
-        files: &Files,
+        files: &BlobFiles,
         blob_files: &BTreeMap<u32, u64>,
         ring: &[u8],
         store_id: &StoreId,
-        unreadable: Unreadable,
+        unreadable: UnreadablePolicy,
     ) -> Result<(), Error> {
         self.synced = self.synced.max(mark::last_synced_in(ring, store_id));
         for journal in journals::find(ring, 0, store_id) {
@@ -419,13 +437,12 @@ impl Writes {
         }
 
         let mut without_records = Vec::new();
-        // Only the files with even numbers are the writer's.
-        for (&number, _) in blob_files
-            .range(self.kept.file..)
-            .filter(|(number, _)| *number % 2 == 0)
-        {
+        for (&number, _) in blob_files.range(self.kept.file..) {
+            if !journal::is_writers_file(number) {
+                continue;
+            }
             let path = files.path(number);
-            let file = unreadable.read(&path)?;
+            let file = unreadable.read_file(&path)?;
             let start = if number == self.kept.file {
                 file.len().min(self.kept.offset as usize)
             } else {
@@ -455,17 +472,18 @@ impl Writes {
         Ok(())
     }
 
+    /// Collects the writes after `kept` from a journal that lies in the file `path`.
     fn add_journal(&mut self, journal: FoundJournal, path: &Path) {
         for write in journal.writes {
             if write.mark.number > self.kept.number {
-                self.add(write, Source::Journal(path.to_path_buf()));
+                self.add(write, CopySource::Journal(path.to_path_buf()));
             }
         }
     }
 
     /// Adds a copy of a write. It replaces one from the write-ahead log, because a journal outlasts
     /// the cut of that log.
-    fn add(&mut self, write: LoggedWrite, source: Source) {
+    fn add(&mut self, write: LoggedWrite, source: CopySource) {
         self.synced = self.synced.max(write.mark.synced);
         if write.mark.number > self.flushed.in_both().number {
             self.copies
@@ -476,9 +494,10 @@ impl Writes {
     /// The intact writes that follow `kept` without a gap.
     fn to_replay(&self) -> impl Iterator<Item = &WriteCopy> {
         let following = (self.kept.number + 1..).map_while(|number| self.copies.get(&number));
-        following.take_while(|copy| copy.source != Source::DamagedWal)
+        following.take_while(|copy| copy.source != CopySource::DamagedWal)
     }
 
+    /// Compares the last write that can be reached without a gap with the last one that was synced.
     fn state(&self) -> State {
         let last = self
             .to_replay()
@@ -501,17 +520,13 @@ impl Writes {
     }
 }
 
-/// The store's id, from a place at which no client's message can lie. `None` if no write of the
+/// Finds the store's id, looking only where no client's message can lie. `None` if no write of the
 /// store is left.
 fn store_id(tables: &Tables, wal: &Wal, ring: &[u8]) -> Option<StoreId> {
     if let Some(store_id) = tables.store_id() {
         return Some(store_id);
     }
-    let mut intact = wal
-        .batches
-        .iter()
-        .filter(|batch| batch.condition == Condition::Intact);
-    match intact.find_map(|batch| LoggedWrite::decode(&batch.bytes)) {
+    match wal.intact_batches().find_map(LoggedWrite::decode) {
         Some(write) => Some(write.mark.store_id),
         None => journals::store_id_in(ring),
     }
@@ -534,17 +549,19 @@ impl fmt::Display for Loss {
     }
 }
 
-impl Unreadable {
-    /// The content of a file; none if it is missing. Pages that are given up read as zeros.
-    pub(super) fn read(self, path: &Path) -> Result<Vec<u8>, Error> {
+impl UnreadablePolicy {
+    /// Reads a whole file. A missing file reads as empty, and pages that are given up as zeros.
+    pub(super) fn read_file(self, path: &Path) -> Result<Vec<u8>, Error> {
         let error = match fs::read(path) {
             Ok(content) => return Ok(content),
             Err(error) => error,
         };
         match error.kind() {
             io::ErrorKind::NotFound => Ok(Vec::new()),
-            io::ErrorKind::PermissionDenied => Err(unusable(path.parent().unwrap_or(path), &error)),
-            _ if self == Self::IsDamaged => Ok(readable_pages(path).unwrap_or_default()),
+            io::ErrorKind::PermissionDenied => {
+                Err(unusable_error(path.parent().unwrap_or(path), &error))
+            }
+            _ if self == Self::TreatAsDamage => Ok(readable_pages(path).unwrap_or_default()),
             _ => Err(Error::Io(format!(
                 "cannot read {}: {error}",
                 path.display()
@@ -553,14 +570,13 @@ impl Unreadable {
     }
 }
 
+/// Reads a file page by page. A page that the device cannot read is filled with zeros.
 fn readable_pages(path: &Path) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
     let mut content = vec![0; file.metadata()?.len() as usize];
     for (number, page) in (0..).zip(content.chunks_mut(PAGE_LEN as usize)) {
-        if file
-            .read_exact_at(page, number * u64::from(PAGE_LEN))
-            .is_err()
-        {
+        let result = file.read_exact_at(page, number * u64::from(PAGE_LEN));
+        if result.is_err() {
             page.fill(0);
         }
     }

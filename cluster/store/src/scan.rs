@@ -6,7 +6,7 @@
 //! ```text
 //! table  = block* index footer
 //! block  = record* restart:u32* count:u32 kind:u8 crc:u32            the first restart is 0
-//! record = shared_len:varint rest_len:varint value_len:varint rest_of_key value
+//! record = shared_len:varint unshared_len:varint value_len:varint unshared_key_bytes value
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,69 +21,66 @@ use super::view::TABLE_SUFFIX;
 
 /// In a table, each key ends with a sequence number and a type.
 const KEY_SUFFIX_LEN: usize = 8;
-/// A block has a restart for each this many records.
+/// A block has one restart point for each this many records.
 const RESTART_INTERVAL: usize = 16;
 const RESTART_LEN: usize = 4;
-/// What follows a block's restarts.
+/// The length of what follows a block's restart points: their count, a kind and a checksum.
 const BLOCK_TRAILER_LEN: usize = 9;
 
-/// Where the newest value of each key lies that is intact or can be corrected.
-pub(super) struct Scan(BTreeMap<Vec<u8>, Location>);
+/// An index of a store's tables that was built without RocksDB.
+pub(super) struct TableScan {
+    /// For each key, where its newest value lies that is intact or can be corrected.
+    locations: BTreeMap<Vec<u8>, ValueLocation>,
+}
 
-struct Location {
+struct ValueLocation {
     table: Arc<Path>,
-    value: Range<usize>,
+    range: Range<usize>,
 }
 
-/// The keys of a table, each with the place of its value, up to the first record that makes no
-/// sense.
-struct Records<'a> {
+/// Iterates over the keys of a table, each with the range of its value in the file. Ends at the
+/// first record that is malformed.
+struct TableRecords<'a> {
     table: &'a [u8],
-    rest: &'a [u8],
-    /// The last key, with its suffix.
-    key: Vec<u8>,
+    unread: &'a [u8],
+    /// The previous record's key, with its suffix. A key is stored without the prefix that it
+    /// shares with the previous one.
+    previous_key: Vec<u8>,
     /// The number of records that were read from the present block.
-    in_block: usize,
+    records_in_block: usize,
 }
 
-impl Scan {
-    /// Reads all tables of the store. One that cannot be read supplies nothing.
-    pub(super) fn of(directory: &Path) -> Self {
+impl TableScan {
+    /// Reads all tables of the store in `directory`. One that cannot be read supplies nothing.
+    pub(super) fn read(directory: &Path) -> Self {
         let mut locations = BTreeMap::new();
         for path in tables_oldest_first(directory) {
             let Ok(bytes) = fs::read(&path) else { continue };
             let table = Arc::<Path>::from(path);
-            for (key, value) in (Records {
-                table: &bytes,
-                rest: &bytes,
-                key: Vec::new(),
-                in_block: 0,
-            }) {
-                if keys::is_intact_or_correctable(&key, &bytes[value.clone()]) {
-                    locations.insert(
-                        key,
-                        Location {
-                            table: table.clone(),
-                            value,
-                        },
-                    );
+            for (key, range) in TableRecords::new(&bytes) {
+                if keys::is_intact_or_correctable(&key, &bytes[range.clone()]) {
+                    let table = table.clone();
+                    locations.insert(key, ValueLocation { table, range });
                 }
             }
         }
-        Self(locations)
+        Self { locations }
     }
 
+    /// Reads the value that the scan has found for `key`; `None` if there is none, or the read
+    /// fails.
     pub(super) fn value(&self, key: &[u8]) -> Option<Vec<u8>> {
-        let location = self.0.get(key)?;
-        let mut value = vec![0; location.value.len()];
+        let location = self.locations.get(key)?;
+        let mut value = vec![0; location.range.len()];
         let table = File::open(&location.table).ok()?;
         table
-            .read_exact_at(&mut value, location.value.start as u64)
+            .read_exact_at(&mut value, location.range.start as u64)
             .ok()?;
         Some(value)
     }
 }
 
+/// The paths of the tables in `directory`. RocksDB numbers them in the order of their creation.
 fn tables_oldest_first(directory: &Path) -> BTreeSet<PathBuf> {
     let Ok(files) = fs::read_dir(directory) else {
         return BTreeSet::new();
@@ -94,40 +91,52 @@ fn tables_oldest_first(directory: &Path) -> BTreeSet<PathBuf> {
     tables.map(|file| file.path()).collect()
 }
 
-impl Records<'_> {
-    fn take_len(&mut self) -> Option<usize> {
-        prost::decode_length_delimiter(&mut self.rest).ok()
+impl<'a> TableRecords<'a> {
+    fn new(table: &'a [u8]) -> Self {
+        Self {
+            table,
+            unread: table,
+            previous_key: Vec::new(),
+            records_in_block: 0,
+        }
+    }
+
+    fn take_varint(&mut self) -> Option<usize> {
+        prost::decode_length_delimiter(&mut self.unread).ok()
+    }
+
+    fn take_bytes(&mut self, len: usize) -> Option<&'a [u8]> {
+        self.unread.split_off(..len)
     }
 }
 
-impl Iterator for Records<'_> {
+impl Iterator for TableRecords<'_> {
     type Item = (Vec<u8>, Range<usize>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        // No record begins as the first restart does, because no key is empty.
-        if self.rest.starts_with(&[0; RESTART_LEN]) {
-            let restarts = self.in_block.div_ceil(RESTART_INTERVAL);
-            self.rest
-                .split_off(..restarts * RESTART_LEN + BLOCK_TRAILER_LEN)?;
-            self.in_block = 0;
+        // No record begins as the first restart point does, because no key is empty.
+        let is_end_of_block = self.unread.starts_with(&[0; RESTART_LEN]);
+        if is_end_of_block {
+            let restarts = self.records_in_block.div_ceil(RESTART_INTERVAL);
+            self.take_bytes(restarts * RESTART_LEN + BLOCK_TRAILER_LEN)?;
+            self.records_in_block = 0;
         }
 
-        let shared_len = self.take_len()?;
-        let rest_len = self.take_len()?;
-        let value_len = self.take_len()?;
-        self.key = [
-            self.key.get(..shared_len)?,
-            self.rest.split_off(..rest_len)?,
-        ]
-        .concat();
-        let value_start = self.table.len() - self.rest.len();
-        self.rest.split_off(..value_len)?;
-        self.in_block += 1;
+        let shared_len = self.take_varint()?;
+        let unshared_len = self.take_varint()?;
+        let value_len = self.take_varint()?;
 
-        let key_len = self.key.len().checked_sub(KEY_SUFFIX_LEN)?;
-        Some((
-            self.key[..key_len].to_vec(),
-            value_start..value_start + value_len,
-        ))
+        let unshared = self.take_bytes(unshared_len)?;
+        let shared = self.previous_key.get(..shared_len)?;
+        let key_with_suffix = [shared, unshared].concat();
+        let key_len = key_with_suffix.len().checked_sub(KEY_SUFFIX_LEN)?;
+        let key = key_with_suffix[..key_len].to_vec();
+
+        let value_start = self.table.len() - self.unread.len();
+        self.take_bytes(value_len)?;
+
+        self.previous_key = key_with_suffix;
+        self.records_in_block += 1;
+        Some((key, value_start..value_start + value_len))
     }
 }

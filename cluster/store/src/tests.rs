@@ -2,13 +2,15 @@ use std::cell::RefCell;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use rocksdb::Options;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
 use warren_host::files::supports_direct_io;
 
 use self::device::SYNCS;
-use super::files::Place;
+use super::files::BlobLocation;
 use super::open::encode_identity;
+use super::options::MIB;
 use super::suite::{self, append, entries, entry, remove, state};
 use super::*;
 
@@ -41,7 +43,8 @@ impl Directory {
     }
 
     fn open_damaged(&self) -> DamagedStore {
-        DamagedStore::open(&self.0, &identity("rabbits", "a"), false).expect("something is left")
+        DamagedStore::open(&self.0, &identity("rabbits", "a"), UnreadablePolicy::Fail)
+            .expect("something is left")
     }
 
     pub(super) fn file(&self, name: &str, content: &[u8]) {
@@ -191,7 +194,7 @@ impl<W: Wrapper> LogStore for Wrapped<W> {
 }
 
 fn flush(store: &RocksStore) {
-    [store.entries(), store.replicas()]
+    [store.entries_family(), store.replicas_family()]
         .into_iter()
         .try_for_each(|family| store.disk.db.flush_cf(family))
         .expect("a flush");
@@ -303,7 +306,11 @@ fn a_missing_cut_or_garbled_write_ahead_log_is_damage_unless_the_ring_makes_up_f
             state: state(index),
         };
         // A flush of one family starts a new file. The old one stays, for the entries.
-        store.disk.db.flush_cf(store.replicas()).expect("a flush");
+        store
+            .disk
+            .db
+            .flush_cf(store.replicas_family())
+            .expect("a flush");
         store
             .write(&[append(1, index..index + 1, 1, index - 1), state], true)
             .expect("a write");
@@ -365,10 +372,18 @@ fn the_tail_of_an_earlier_log_counts_until_both_families_are_flushed() -> Result
         );
         has_forgotten
     };
-    store.disk.db.flush_cf(store.replicas()).expect("a flush");
+    store
+        .disk
+        .db
+        .flush_cf(store.replicas_family())
+        .expect("a flush");
     assert!(is_damaged_without_the_tail());
 
-    store.disk.db.flush_cf(store.entries()).expect("a flush");
+    store
+        .disk
+        .db
+        .flush_cf(store.entries_family())
+        .expect("a flush");
     drop(store);
     assert!(!logs(&directory).contains(&first) && !is_damaged_without_the_tail());
     Ok(())
@@ -593,7 +608,7 @@ fn damage_among_the_journaled_records_hides_no_later_write() -> Result<(), Error
     let file = std::fs::read(original.0.join("bodies-000002.blob")).expect("the first file");
     let next = |at: &usize| {
         let (key, value) =
-            files::record(*file[*at..].first_chunk()?, &file[at + files::HEADER_LEN..])?;
+            files::split_record(*file[*at..].first_chunk()?, &file[at + files::HEADER_LEN..])?;
         Some(at + files::HEADER_LEN + key.len() + value.len())
     };
     let starts = Vec::from_iter(std::iter::successors(Some(0), next));
@@ -642,10 +657,10 @@ fn a_run_of_damage_anywhere_in_a_record_costs_only_the_bodies_in_its_blocks() ->
         .open()?
         .write(&[append_one(1, whole.clone())], true)?;
     let store = original.open()?;
-    let Place { file, offset, len } = store
+    let BlobLocation { file, offset, len } = store
         .disk
-        .places()
-        .get(&Key::Entry(keys::entry(1, 1, 1)))
+        .blob_index()
+        .get(&BlobKey::Entry(keys::entry(1, 1, 1)))
         .expect("a place");
     let path = store.disk.files.path(file);
     let intact = std::fs::read(&path).expect("a readable file");
@@ -825,7 +840,7 @@ fn a_corrupt_entry_is_named() {
             .put_cf(family, key, value)
             .expect("a writable store");
     };
-    garble(store.entries(), &keys::entry(4, 1, 7));
+    garble(store.entries_family(), &keys::entry(4, 1, 7));
     let corrupt = Error::Corrupt { group: 4, index: 7 };
     assert_eq!(corrupt.to_string(), "entry 7 of group 4 is corrupt");
     assert_eq!(store.entry(4, 1, 7), Err(corrupt.clone()));
@@ -839,7 +854,7 @@ fn a_corrupt_entry_is_named() {
     );
     assert_eq!(store.entry(4, 1, 8), Ok(Some(entry(8, 1, 20))));
 
-    garble(store.replicas(), &keys::state(4));
+    garble(store.replicas_family(), &keys::state(4));
     assert_eq!(
         store.state(4).expect_err("a corrupt state").to_string(),
         "the replica state of group 4 is corrupt"
@@ -852,7 +867,7 @@ fn a_corrupt_entry_is_named() {
         data: Bytes::from_static(b"x"),
     };
     store.write(&[chunk], true).expect("a write");
-    garble(store.replicas(), &keys::chunk(4, 1, 9, 2));
+    garble(store.replicas_family(), &keys::chunk(4, 1, 9, 2));
     let error = store
         .snapshot_chunk(4, 1, 9, 2)
         .expect_err("a corrupt chunk");
@@ -869,7 +884,11 @@ fn a_corrupt_file_is_named() {
     store
         .write(&[append(1, 1..2001, 1, 0)], true)
         .expect("a write");
-    store.disk.db.flush_cf(store.entries()).expect("a flush");
+    store
+        .disk
+        .db
+        .flush_cf(store.entries_family())
+        .expect("a flush");
     drop(store);
     let table = std::fs::read_dir(&directory.0)
         .expect("a readable directory")
@@ -1032,10 +1051,10 @@ fn a_flipped_bit_in_any_file_and_a_lost_manifest_cost_no_entry() {
     let key = keys::entry(1, 1, 1);
     let place = store
         .disk
-        .places()
-        .get(&Key::Entry(key))
+        .blob_index()
+        .get(&BlobKey::Entry(key))
         .expect("the entry is large");
-    let value = store.disk.files.read(place, true).expect("a working disk");
+    let value = store.disk.files.read(place).expect("a working disk");
     assert!(
         keys::decode_record(&key, &value).is_some(),
         "the entry is written anew"
@@ -1105,9 +1124,13 @@ fn a_later_format_is_refused() {
         supported: FORMAT,
     };
     assert_eq!(
-        DamagedStore::open(&directory.0, &identity("rabbits", "a"), false)
-            .err()
-            .as_ref(),
+        DamagedStore::open(
+            &directory.0,
+            &identity("rabbits", "a"),
+            UnreadablePolicy::Fail
+        )
+        .err()
+        .as_ref(),
         Some(&expected)
     );
     assert_eq!(refusal(&directory), expected);
@@ -1241,7 +1264,7 @@ fn opening_a_new_group_reads_no_snapshot_of_another() {
     store
         .disk
         .db
-        .flush_cf(store.replicas())
+        .flush_cf(store.replicas_family())
         .expect("a working disk");
 
     set_perf_stats(PerfStatsLevel::EnableCount);
@@ -1249,7 +1272,7 @@ fn opening_a_new_group_reads_no_snapshot_of_another() {
     reads.reset();
     assert_eq!(store.state(2), Ok(None));
     assert_eq!(store.generations(2), Ok(Vec::new()));
-    assert!(reads.metric(PerfMetric::BlockReadByte) < BLOCK as u64);
+    assert!(reads.metric(PerfMetric::BlockReadByte) < options::TABLE_BLOCK_BYTES as u64);
     store.snapshot_chunk(1, 0, 1, 0).expect("a working disk");
     assert!(
         reads.metric(PerfMetric::BlockReadByte) >= MIB as u64,

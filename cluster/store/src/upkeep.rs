@@ -20,49 +20,54 @@
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use rocksdb::{ColumnFamily, CompactOptions};
+use parking_lot::{Condvar, Mutex};
+use rocksdb::{ColumnFamily, CompactOptions, DB};
 use warren_cluster::group::DiskSpace;
 
-use self::collect::{Collector, Pressure};
+use self::collect::{Collector, Pressure, StepOutcome};
 use super::batch::Removals;
 use super::disk::Disk;
-use super::{Error, entries, lock, number, replicas};
+use super::{Error, entries_family, int_property, keys, manifest, replicas_family};
 
 mod collect;
 
 /// The time between two sweeps of a busy store, and so about the longest that removed entries keep
 /// their space.
 pub const PERIOD: Duration = Duration::from_secs(10);
+/// The time over which the store's activity is measured, and between two sweeps of a quiet store.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// After a sweep of upkeep, the thread pauses for at least this many times the sweep's duration.
 const PAUSE_FACTOR: u32 = 10;
 /// Empty files are deleted at most this often, because that takes a sync.
 const DELETION_PERIOD: Duration = Duration::from_millis(100);
 const MIB: u64 = 1 << 20;
-/// In a busy store, fewer bytes than this are not worth reclaiming: RocksDB's own flushes soon do
-/// that.
-const RECLAIM_BYTES_MIN: u64 = 64 * MIB;
-/// The same for a quiet store, which is one that took fewer bytes than this in the last
-/// [`QUIET_PERIOD`].
+/// A store is quiet if it took fewer bytes than this in the last [`QUIET_PERIOD`].
 const QUIET_BYTES: u64 = 4 * MIB;
+/// In a busy store with fewer bytes of entries than this, tombstones are not worth a flush:
+/// RocksDB's own flushes soon reclaim the space.
+const BUSY_RECLAIM_BYTES_MIN: u64 = 64 * MIB;
+/// In a quiet store with fewer bytes of entries than this, tombstones are not worth a flush.
+const QUIET_RECLAIM_BYTES_MIN: u64 = QUIET_BYTES;
 /// With less than this left above the disk alarm's limit, a busy store can reach the limit within
 /// one [`QUIET_PERIOD`]: the log takes about 500 MB/s.
 const NEAR_ALARM_BYTES: u64 = 1_024 * MIB;
-const REPLICAS_SLACK: u64 = 32 * MIB;
+/// The replicas' family is compacted when it has grown to twice its size and this many bytes more.
+const REPLICAS_SLACK_BYTES: u64 = 32 * MIB;
 /// If more ranges than this await compaction, they are replaced with one range that covers all
 /// entries.
 const RANGES_MAX: usize = 64;
 
-/// The handle of the upkeep thread.
+/// The handle of the upkeep thread. Dropping it stops the thread.
 pub(super) struct Upkeep {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
+/// The state that the upkeep thread shares with the store's writer.
 struct Shared {
     disk: Arc<Disk>,
     /// The node's measurements of its disk. Without them, the alarm is taken to be far.
@@ -70,38 +75,60 @@ struct Shared {
     /// Garbage is being collected under [`Pressure::Urgent`].
     is_behind: AtomicBool,
     /// Entries were removed one by one since the last flush.
-    removed: AtomicBool,
+    has_unflushed_deletes: AtomicBool,
     /// The bytes written in the present [`QUIET_PERIOD`].
-    written: AtomicU64,
-    /// Size of the replicas' family after its last compaction.
-    replicas_size: AtomicU64,
+    written_bytes: AtomicU64,
+    /// The size of the replicas' family after its last compaction.
+    compacted_replicas_bytes: AtomicU64,
     tasks: Mutex<Tasks>,
-    wake: Condvar,
+    tasks_changed: Condvar,
 }
 
+/// What the upkeep thread is asked to do.
 #[derive(Default)]
 struct Tasks {
-    stop: bool,
+    should_stop: bool,
     /// A blob file is empty, or entries were removed near the disk alarm.
     has_garbage: bool,
-    ranges: Vec<Range<Vec<u8>>>,
+    /// The key ranges that range tombstones cover.
+    ranges_to_compact: Vec<Range<Vec<u8>>>,
+}
+
+/// Whether clients keep the store busy. Upkeep is more thorough in a quiet store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Activity {
+    Quiet,
+    Busy,
+}
+
+/// The state of the upkeep thread's loop.
+struct Worker<'a> {
+    shared: &'a Shared,
+    collector: Collector,
+    /// The store's activity in the last [`QUIET_PERIOD`], with removals from the blob files.
+    activity: Activity,
+    /// When the present [`QUIET_PERIOD`] ends.
+    period_end: Instant,
+    /// When the next sweep is due if the store stays busy.
+    next_busy_sweep: Instant,
+    /// The size of the live records in blob files when the present period began.
+    live_bytes: u64,
 }
 
 impl Upkeep {
+    /// Prepares the upkeep of `disk`. Nothing is done before [`Upkeep::start`].
     pub(super) fn new(disk: Arc<Disk>) -> Self {
+        let replicas_bytes = table_bytes(&disk.db, replicas_family(&disk.db));
         let shared = Shared {
+            disk,
             disk_space: OnceLock::new(),
             is_behind: AtomicBool::new(false),
-            removed: AtomicBool::new(true),
-            written: AtomicU64::new(0),
-            replicas_size: AtomicU64::new(number(
-                &disk.db,
-                replicas(&disk.db),
-                "rocksdb.total-sst-files-size",
-            )),
+            // The previous process may have left some.
+            has_unflushed_deletes: AtomicBool::new(true),
+            written_bytes: AtomicU64::new(0),
+            compacted_replicas_bytes: AtomicU64::new(replicas_bytes),
             tasks: Mutex::default(),
-            wake: Condvar::new(),
-            disk,
+            tasks_changed: Condvar::new(),
         };
         Self {
             shared: Arc::new(shared),
@@ -109,16 +136,26 @@ impl Upkeep {
         }
     }
 
+    /// Starts the thread.
     pub(super) fn start(&mut self) -> Result<(), Error> {
-        if self.shared.holds_range_tombstones() {
+        assert!(
+            self.thread.is_none(),
+            "only one thread collects a store's garbage"
+        );
+        if self.shared.may_hold_range_tombstones() {
             // The last process exited before it compacted its range tombstones. Their ranges are
             // not recorded, so compact everything.
-            lock(&self.shared.tasks).ranges.push(everything());
+            self.shared
+                .tasks
+                .lock()
+                .ranges_to_compact
+                .push(whole_entries_family());
         }
+
         let shared = self.shared.clone();
         let thread = std::thread::Builder::new()
             .name("log-upkeep".into())
-            .spawn(move || run(&shared))
+            .spawn(move || Worker::new(&shared).run())
             .map_err(|error| Error::Io(format!("no thread for the log's upkeep: {error}")))?;
         self.thread = Some(thread);
         Ok(())
@@ -135,24 +172,30 @@ impl Upkeep {
         self.shared.is_behind.load(Ordering::Relaxed)
     }
 
-    /// Records a write of about `bytes`, after it was made.
-    pub(super) fn wrote(&self, bytes: usize, removals: Removals) {
-        self.shared
-            .written
+    /// Records a completed write of about `bytes`, and wakes the thread if that has left garbage
+    /// which should not wait.
+    pub(super) fn note_write(&self, bytes: usize, removals: Removals) {
+        let shared = &self.shared;
+        shared
+            .written_bytes
             .fetch_add(bytes as u64, Ordering::Relaxed);
-        self.shared
-            .removed
-            .fetch_or(removals.has_single_deletes, Ordering::Relaxed);
-        let has_empty_file = self.shared.disk.places().has_empty_file;
-        let has_garbage = has_empty_file
-            || (removals.has_single_deletes && self.shared.above_alarm_bytes() < NEAR_ALARM_BYTES);
-        let mut tasks = lock(&self.shared.tasks);
-        tasks.ranges.extend(removals.ranges);
-        if tasks.ranges.len() > RANGES_MAX {
-            tasks.ranges = vec![everything()];
+        if removals.has_single_deletes {
+            shared.has_unflushed_deletes.store(true, Ordering::Relaxed);
         }
-        if has_garbage && !std::mem::replace(&mut tasks.has_garbage, true) {
-            self.shared.wake.notify_one();
+
+        let has_deletable_file = shared.disk.blob_index().has_deletable_file();
+        let has_removed_near_alarm =
+            removals.has_single_deletes && shared.above_alarm_bytes() < NEAR_ALARM_BYTES;
+        let has_garbage = has_deletable_file || has_removed_near_alarm;
+
+        let mut tasks = shared.tasks.lock();
+        tasks.ranges_to_compact.extend(removals.ranges);
+        if tasks.ranges_to_compact.len() > RANGES_MAX {
+            tasks.ranges_to_compact = vec![whole_entries_family()];
+        }
+        if has_garbage && !tasks.has_garbage {
+            tasks.has_garbage = true;
+            shared.tasks_changed.notify_one();
         }
     }
 
@@ -161,23 +204,27 @@ impl Upkeep {
     pub(super) fn sweep(&self) -> Result<(), Error> {
         self.collect()?;
         self.shared
-            .sweep(QUIET_BYTES)
+            .sweep(Activity::Quiet)
             .map_err(|error| Error::Io(error.to_string()))
     }
 
-    /// The same for the blob files alone.
+    /// Collects at once all the garbage in the blob files that the thread would in a quiet store.
     #[cfg(test)]
     pub(super) fn collect(&self) -> Result<(), Error> {
         let mut collector = Collector::default();
-        while collector.step(&self.shared.disk, true, Pressure::None)? {}
-        Ok(())
+        loop {
+            let outcome = collector.step(&self.shared.disk, Activity::Quiet, Pressure::None)?;
+            if outcome == StepOutcome::NothingToCopy {
+                return Ok(());
+            }
+        }
     }
 }
 
 impl Drop for Upkeep {
     fn drop(&mut self) {
-        lock(&self.shared.tasks).stop = true;
-        self.shared.wake.notify_one();
+        self.shared.tasks.lock().should_stop = true;
+        self.shared.tasks_changed.notify_one();
         if let Some(thread) = self.thread.take() {
             // Cancel running compactions, or the join would wait for them. This loses no data.
             self.shared.disk.db.cancel_all_background_work(true);
@@ -188,95 +235,149 @@ impl Drop for Upkeep {
     }
 }
 
-fn run(shared: &Shared) {
-    let mut collector = Collector::default();
-    let mut is_quiet = false;
-    let mut rest = None;
-    let mut period_end = Instant::now() + QUIET_PERIOD;
-    let mut next_sweep = Instant::now() + PERIOD;
-    let mut live = 0_u64;
-    let until = |time: Instant| time.saturating_duration_since(Instant::now());
-    while shared.wait(rest.unwrap_or(DELETION_PERIOD), false)
-        && (rest.is_some() || shared.wait(until(period_end), true))
-    {
-        let start = Instant::now();
-        if start >= period_end {
-            let written = shared.written.swap(0, Ordering::Relaxed);
-            let live_before = std::mem::replace(&mut live, collect::live_bytes(&shared.disk));
-            // A backlog that is being drained frees whole files soon.
-            is_quiet = written + live_before.saturating_sub(live) < QUIET_BYTES;
-            if written < QUIET_BYTES || start >= next_sweep {
-                if let Err(error) = shared.sweep(if written < QUIET_BYTES {
-                    QUIET_BYTES
-                } else {
-                    RECLAIM_BYTES_MIN
-                }) {
-                    // Not fatal: it only means that space is not reclaimed. A broken disk fails the
-                    // next write.
-                    tracing::warn!(%error, "the log's upkeep failed");
-                }
-                next_sweep = Instant::now() + PERIOD.max(start.elapsed() * PAUSE_FACTOR);
-            }
-            period_end = Instant::now() + QUIET_PERIOD;
+impl Activity {
+    /// The activity of a store in which `bytes` have changed in one [`QUIET_PERIOD`].
+    fn from_changed_bytes(bytes: u64) -> Self {
+        if bytes < QUIET_BYTES {
+            Self::Quiet
+        } else {
+            Self::Busy
         }
-        let start = Instant::now();
-        // An error here is that of a failed write, which the writer reports.
-        let pressure = Pressure::of(&shared.disk, shared.above_alarm_bytes());
-        let has_more = collector
-            .step(&shared.disk, is_quiet, pressure)
-            .unwrap_or(false);
-        let is_behind = has_more && pressure == Pressure::Urgent;
-        shared.is_behind.store(is_behind, Ordering::Relaxed);
-        // Beside clients that keep the store busy, collection takes at most half of the disk's
-        // time.
-        rest = has_more.then(|| {
-            if is_quiet || is_behind {
-                Duration::ZERO
+    }
+}
+
+impl<'a> Worker<'a> {
+    fn new(shared: &'a Shared) -> Self {
+        Self {
+            shared,
+            collector: Collector::default(),
+            activity: Activity::Busy,
+            period_end: Instant::now() + QUIET_PERIOD,
+            next_busy_sweep: Instant::now() + PERIOD,
+            live_bytes: 0,
+        }
+    }
+
+    /// Sweeps and collects garbage until the store is closed.
+    fn run(mut self) {
+        let mut pause_before_next_copy = None;
+        loop {
+            if let Some(pause) = pause_before_next_copy {
+                self.shared.sleep(pause);
             } else {
-                start.elapsed()
+                self.shared.sleep(DELETION_PERIOD);
+                self.shared.wait_for_garbage(self.period_end);
             }
-        });
+            if self.shared.tasks.lock().should_stop {
+                return;
+            }
+
+            let now = Instant::now();
+            if now >= self.period_end {
+                self.end_period(now);
+            }
+            pause_before_next_copy = self.collect_garbage();
+        }
+    }
+
+    /// Measures the activity of the period that has ended, and sweeps if that is due.
+    fn end_period(&mut self, now: Instant) {
+        let written_bytes = self.shared.written_bytes.swap(0, Ordering::Relaxed);
+        let live_bytes = collect::live_bytes(&self.shared.disk);
+        let drained_bytes = self.live_bytes.saturating_sub(live_bytes);
+        self.live_bytes = live_bytes;
+        // A backlog that is being drained frees whole files soon, so it is not worth copying.
+        self.activity = Activity::from_changed_bytes(written_bytes + drained_bytes);
+
+        let write_activity = Activity::from_changed_bytes(written_bytes);
+        if write_activity == Activity::Quiet || now >= self.next_busy_sweep {
+            if let Err(error) = self.shared.sweep(write_activity) {
+                // Not fatal: it only means that space is not reclaimed. A broken disk fails the
+                // next write.
+                tracing::warn!(%error, "the log's upkeep failed");
+            }
+            self.next_busy_sweep = Instant::now() + PERIOD.max(now.elapsed() * PAUSE_FACTOR);
+        }
+        self.period_end = Instant::now() + QUIET_PERIOD;
+    }
+
+    /// Makes one step of garbage collection in the blob files. Returns the pause before the next
+    /// step, or `None` if there is nothing more to copy.
+    fn collect_garbage(&mut self) -> Option<Duration> {
+        let disk = &self.shared.disk;
+        let started = Instant::now();
+        let pressure = Pressure::measure(disk, self.shared.above_alarm_bytes());
+        let outcome = self.collector.step(disk, self.activity, pressure);
+
+        // An error here is that of a failed write, which the writer reports.
+        let may_have_more = outcome == Ok(StepOutcome::CopyAttempted);
+        let is_behind = may_have_more && pressure == Pressure::Urgent;
+        self.shared.is_behind.store(is_behind, Ordering::Relaxed);
+
+        if !may_have_more {
+            None
+        } else if self.activity == Activity::Quiet || is_behind {
+            Some(Duration::ZERO)
+        } else {
+            // Beside clients that keep the store busy, collection takes at most half of the disk's
+            // time.
+            Some(started.elapsed())
+        }
     }
 }
 
 impl Shared {
+    /// The free space above the limit of the disk alarm; `u64::MAX` if it is not measured.
     fn above_alarm_bytes(&self) -> u64 {
         self.disk_space
             .get()
             .map_or(u64::MAX, |disk_space| disk_space.above_alarm_bytes())
     }
 
-    /// Waits for `time`, or for new garbage if it `is_wakeful`. Returns false if the thread is to
-    /// stop.
-    fn wait(&self, time: Duration, is_wakeful: bool) -> bool {
-        let waits = |tasks: &mut Tasks| {
-            !(tasks.stop || is_wakeful && std::mem::take(&mut tasks.has_garbage))
-        };
-        !self
-            .wake
-            .wait_timeout_while(lock(&self.tasks), time, waits)
-            .unwrap_or_else(PoisonError::into_inner)
-            .0
-            .stop
+    /// Waits for `duration`, or until the thread is to stop.
+    fn sleep(&self, duration: Duration) {
+        let mut tasks = self.tasks.lock();
+        self.tasks_changed
+            .wait_while_for(&mut tasks, |tasks| !tasks.should_stop, duration);
     }
 
-    /// Reclaims RocksDB's space, where at least `bytes_min` bytes may come back.
-    fn sweep(&self, bytes_min: u64) -> Result<(), rocksdb::Error> {
-        self.flush_removals(bytes_min)?;
-        self.compact_ranges()?;
-        self.compact_replicas();
-        super::manifest::record(self.disk.db.path());
+    /// Waits until `deadline`, until a write reports garbage, or until the thread is to stop.
+    fn wait_for_garbage(&self, deadline: Instant) {
+        let is_idle = |tasks: &mut Tasks| !tasks.should_stop && !tasks.has_garbage;
+        let mut tasks = self.tasks.lock();
+        self.tasks_changed
+            .wait_while_until(&mut tasks, is_idle, deadline);
+        tasks.has_garbage = false;
+    }
+
+    /// Reclaims the space of removed records in RocksDB, and records the manifest's length.
+    fn sweep(&self, activity: Activity) -> Result<(), rocksdb::Error> {
+        self.flush_single_deletes(activity)?;
+        self.compact_deleted_ranges()?;
+        self.compact_replicas_if_grown();
+        manifest::record_synced_len(self.disk.db.path());
         Ok(())
     }
 
-    fn flush_removals(&self, bytes_min: u64) -> Result<(), rocksdb::Error> {
-        let family = entries(&self.disk.db);
-        let mut stored = self.number(family, "rocksdb.total-sst-files-size");
-        if bytes_min == QUIET_BYTES {
-            // Unflushed entries are on the disk too, in the write-ahead log.
-            stored += self.number(family, "rocksdb.cur-size-all-mem-tables");
+    /// Flushes the tombstones of single entries, if the store has enough entries for that to pay.
+    fn flush_single_deletes(&self, activity: Activity) -> Result<(), rocksdb::Error> {
+        let db = &self.disk.db;
+        let family = entries_family(db);
+        let table_bytes = table_bytes(db, family);
+        let is_worth_flushing = match activity {
+            Activity::Busy => table_bytes >= BUSY_RECLAIM_BYTES_MIN,
+            Activity::Quiet => {
+                // Unflushed entries are on the disk too, in the write-ahead log.
+                let memtable_bytes = int_property(db, family, "rocksdb.cur-size-all-mem-tables");
+                table_bytes + memtable_bytes >= QUIET_RECLAIM_BYTES_MIN
+            }
+        };
+        if !is_worth_flushing {
+            return Ok(());
         }
-        if stored >= bytes_min && self.removed.swap(false, Ordering::Relaxed) {
+
+        let had_deletes = self.has_unflushed_deletes.swap(false, Ordering::Relaxed);
+        if had_deletes {
             self.flush()?;
         }
         Ok(())
@@ -285,16 +386,18 @@ impl Shared {
     /// Flushes both families, because a file of the write-ahead log is only deleted when neither
     /// needs it.
     fn flush(&self) -> Result<(), rocksdb::Error> {
-        self.disk.db.flush_cf(entries(&self.disk.db))?;
-        self.disk.db.flush_cf(replicas(&self.disk.db))
+        self.disk.db.flush_cf(entries_family(&self.disk.db))?;
+        self.disk.db.flush_cf(replicas_family(&self.disk.db))
     }
 
-    fn compact_ranges(&self) -> Result<(), rocksdb::Error> {
-        let ranges = std::mem::take(&mut lock(&self.tasks).ranges);
+    /// Compacts the key ranges that range tombstones cover, which removes those tombstones too.
+    fn compact_deleted_ranges(&self) -> Result<(), rocksdb::Error> {
+        let ranges = std::mem::take(&mut self.tasks.lock().ranges_to_compact);
         if ranges.is_empty() {
             return Ok(());
         }
-        let family = entries(&self.disk.db);
+
+        let family = entries_family(&self.disk.db);
         self.flush()?;
         for range in ranges {
             self.disk.db.compact_range_cf_opt(
@@ -307,25 +410,29 @@ impl Shared {
         Ok(())
     }
 
-    fn compact_replicas(&self) {
-        let family = replicas(&self.disk.db);
-        let size = || self.number(family, "rocksdb.total-sst-files-size");
-        let before = self.replicas_size.load(Ordering::Relaxed);
-        if size() < 2 * before + REPLICAS_SLACK {
+    /// Compacts the replicas' family, where old snapshots accumulate, once its size has doubled.
+    fn compact_replicas_if_grown(&self) {
+        let db = &self.disk.db;
+        let family = replicas_family(db);
+        let compacted_bytes = self.compacted_replicas_bytes.load(Ordering::Relaxed);
+        if table_bytes(db, family) < 2 * compacted_bytes + REPLICAS_SLACK_BYTES {
             return;
         }
-        self.disk.db.compact_range_cf_opt(
+
+        db.compact_range_cf_opt(
             family,
             None::<&[u8]>,
             None::<&[u8]>,
             &non_exclusive_compaction(),
         );
-        self.replicas_size.store(size(), Ordering::Relaxed);
+        self.compacted_replicas_bytes
+            .store(table_bytes(db, family), Ordering::Relaxed);
     }
 
-    fn holds_range_tombstones(&self) -> bool {
+    /// Whether the entries' tables have a range tombstone, or RocksDB does not tell.
+    fn may_hold_range_tombstones(&self) -> bool {
         let properties = self.disk.db.property_value_cf(
-            entries(&self.disk.db),
+            entries_family(&self.disk.db),
             "rocksdb.aggregated-table-properties",
         );
         let Ok(Some(properties)) = properties else {
@@ -336,15 +443,16 @@ impl Shared {
             .find_map(|property| property.trim().strip_prefix("# range deletions="));
         count.is_none_or(|count| count.trim() != "0")
     }
-
-    fn number(&self, family: &ColumnFamily, property: &str) -> u64 {
-        number(&self.disk.db, family, property)
-    }
 }
 
-/// A key range that covers all entries.
-fn everything() -> Range<Vec<u8>> {
-    vec![]..super::keys::holders().end
+/// The size of a column family's tables on the disk.
+fn table_bytes(db: &DB, family: &ColumnFamily) -> u64 {
+    int_property(db, family, "rocksdb.total-sst-files-size")
+}
+
+/// A key range that covers all keys of the entries' family.
+fn whole_entries_family() -> Range<Vec<u8>> {
+    Vec::new()..keys::holders().end
 }
 
 /// Options for a manual compaction that does not block automatic ones.

@@ -8,16 +8,17 @@ use std::{fs, io};
 
 use rocksdb::{Cache, DB, Options};
 
+use super::keys;
 use super::manifest::{self, CURRENT};
-use super::{BLOCK_CACHE, database_options, family_options, keys};
+use super::options::{self, BLOCK_CACHE_BYTES, family_options};
 
 pub(super) const TABLE_SUFFIX: &str = ".sst";
 /// Far more than a write-ahead log and its journals hold, so a view never flushes, and needs no
 /// room for that.
 const MEMTABLE_BYTES: usize = 1 << 30;
 
-/// The directory, which is deleted on drop. It has links to the store's tables, and a manifest of
-/// its own.
+/// A temporary directory with links to a store's tables, and a manifest of its own. It is deleted
+/// on drop.
 pub(super) struct View {
     path: PathBuf,
     pub(super) trust: Trust,
@@ -38,6 +39,7 @@ pub(super) enum Trust {
 }
 
 impl View {
+    /// Creates a view of the store in the directory `store`, beside that directory.
     pub(super) fn new(store: &Path, trust: Trust) -> io::Result<Self> {
         let path = store.with_extension("view");
         // A process that was killed may have left one.
@@ -52,12 +54,11 @@ impl View {
         for file in fs::read_dir(std::path::absolute(store)?)? {
             let file = file?;
             let name = file.file_name().to_string_lossy().into_owned();
+            let belongs_to_manifest = name == CURRENT || name.starts_with(manifest::PREFIX);
             if name.ends_with(TABLE_SUFFIX) {
                 std::os::unix::fs::symlink(file.path(), view.path.join(name))?;
                 view.table_count += 1;
-            } else if trust != Trust::Tables
-                && (name == CURRENT || name.starts_with(manifest::PREFIX))
-            {
+            } else if belongs_to_manifest && trust != Trust::Tables {
                 fs::copy(file.path(), view.path.join(name))?;
             }
         }
@@ -76,8 +77,9 @@ impl View {
         &self.path
     }
 
+    /// The database options with which RocksDB neither flushes nor compacts.
     pub(super) fn options(&self) -> Options {
-        let mut options = database_options(false, false)
+        let mut options = options::for_inspection()
             .get_options_from_string("avoid_flush_during_shutdown=true;allow_fallocate=false")
             .expect("RocksDB has these options");
         options.set_disable_auto_compactions(true);
@@ -87,7 +89,7 @@ impl View {
 
     /// Opens the tables, so that writes can be added in memory.
     pub(super) fn open(&self) -> Result<DB, rocksdb::Error> {
-        let mut family = family_options(&Cache::new_lru_cache(BLOCK_CACHE), MEMTABLE_BYTES);
+        let mut family = family_options(&Cache::new_lru_cache(BLOCK_CACHE_BYTES), MEMTABLE_BYTES);
         family.set_disable_auto_compactions(true);
         let families = [keys::REPLICAS, keys::ENTRIES].map(|name| (name, family.clone()));
         DB::open_cf_with_opts(&self.options(), &self.path, families)

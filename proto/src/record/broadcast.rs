@@ -6,14 +6,14 @@
 
 use std::ops::Range;
 
-use super::span::Span;
+use super::span::CommandSpan;
 use super::writer::BATCH_CAPACITY_MIN;
 use super::{BatchWriter, COMMAND_HEADER_LEN, KIND_BROADCAST, Publish, SessionId, Stored, batches};
 use crate::buffer::Append;
 use crate::machine::BodyName;
 
-/// A payload that is kept outside its batch can take a disk block of its own, so sharing must save
-/// at least that.
+/// The least number of bytes that sharing must save. A payload that is kept outside its batch can
+/// take a disk block of its own.
 const SAVED_BYTES_MIN: usize = 4_096;
 
 /// Names a publish payload: payloads with equal ids have equal bytes, in all queues and on all
@@ -21,6 +21,7 @@ const SAVED_BYTES_MIN: usize = 4_096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PayloadId {
     session: SessionId,
+    /// The session's number for the broadcast.
     broadcast: u64,
     ttl_ms: Option<u64>,
     is_repeat: bool,
@@ -36,25 +37,35 @@ pub struct Part {
 }
 
 impl PayloadId {
-    /// The id as bytes. The names of a session's broadcasts sort in the order of their numbers.
+    /// Encodes the id as the name of a shared body. The names of a session's broadcasts sort in the
+    /// order of their numbers.
     pub fn name(&self) -> BodyName {
-        let Self {
-            session:
-                SessionId {
-                    node,
-                    incarnation,
-                    id,
-                },
-            broadcast,
-            ttl_ms,
-            is_repeat,
-        } = *self;
-        let numbers = [node, incarnation, id, broadcast, ttl_ms.unwrap_or(0)].map(u64::to_be_bytes);
+        let numbers = [
+            self.session.node,
+            self.session.incarnation,
+            self.session.id,
+            self.broadcast,
+            self.ttl_ms.unwrap_or(0),
+        ]
+        .map(u64::to_be_bytes);
+        let flags = [self.ttl_ms.is_some(), self.is_repeat].map(u8::from);
+
         let mut name = [0; size_of::<BodyName>()];
-        let (head, flags) = name.split_at_mut(size_of_val(&numbers));
-        head.copy_from_slice(numbers.as_flattened());
-        flags.copy_from_slice(&[ttl_ms.is_some(), is_repeat].map(u8::from));
+        let (number_bytes, flag_bytes) = name.split_at_mut(size_of_val(&numbers));
+        number_bytes.copy_from_slice(numbers.as_flattened());
+        flag_bytes.copy_from_slice(&flags);
         name
+    }
+
+    /// The id of the publish `payload` of a session's broadcast; `None` if it cannot be decoded.
+    fn new(session: SessionId, broadcast: u64, payload: &[u8]) -> Option<Self> {
+        let message = Stored::decode(payload).ok()?;
+        Some(Self {
+            session,
+            broadcast,
+            ttl_ms: message.ttl_ms,
+            is_repeat: message.is_repeat,
+        })
     }
 }
 
@@ -62,17 +73,25 @@ impl Publish<'_> {
     /// Whether the message should be a broadcast if it goes to this many queues.
     #[inline]
     pub fn is_worth_sharing(&self, queues: usize) -> bool {
-        queues > 1 && self.payload_len() >= BATCH_CAPACITY_MIN.max(SAVED_BYTES_MIN / (queues - 1))
+        if queues <= 1 {
+            return false;
+        }
+        let saved_copies = queues - 1;
+        self.payload_len() >= BATCH_CAPACITY_MIN.max(SAVED_BYTES_MIN / saved_copies)
     }
 }
 
 impl BatchWriter {
-    /// Like [`BatchWriter::publish`], for a copy of the session's broadcast with this number. The
-    /// copies of a broadcast may only differ in `ttl_ms` and `is_repeat`.
+    /// Adds a message that is one copy of the session's broadcast with this `number`. The copies of
+    /// a broadcast may only differ in `ttl_ms` and `is_repeat`.
+    ///
+    /// # Panics
+    ///
+    /// If the exchange or the routing key is longer than 255 bytes.
     pub fn broadcast(&mut self, number: u64, message: &Publish<'_>) {
         let len = size_of_val(&number) + message.payload_len();
         self.bytes.reserve(COMMAND_HEADER_LEN + len);
-        self.header(KIND_BROADCAST, len);
+        self.begin_command(KIND_BROADCAST, len);
         self.bytes.put_u64_le(number);
         message.encode(&mut self.bytes);
     }
@@ -82,37 +101,30 @@ impl BatchWriter {
 /// be decoded.
 pub fn messages(entry: &[u8]) -> impl Iterator<Item = Part> {
     batches(entry).flatten().flat_map(move |batch| {
-        batch.spans().filter_map(
-            move |Span {
-                      command,
-                      message,
-                      broadcast,
-                  }| {
-                let range = message?..command.end;
-                let id = broadcast.and_then(|broadcast| {
-                    let Stored {
-                        ttl_ms, is_repeat, ..
-                    } = Stored::decode(&entry[range.clone()]).ok()?;
-                    Some(PayloadId {
-                        session: batch.session,
-                        broadcast,
-                        ttl_ms,
-                        is_repeat,
-                    })
-                });
-                Some(Part { range, id })
-            },
-        )
+        batch
+            .spans()
+            .filter_map(move |span| message_part(entry, batch.session, &span))
     })
 }
 
-/// Like [`messages`], with one part for each run of messages that are no broadcasts.
+/// The part of `entry` that holds the message of one of `session`'s commands; `None` if the command
+/// has no message.
+fn message_part(entry: &[u8], session: SessionId, span: &CommandSpan) -> Option<Part> {
+    let range = span.message_start?..span.command.end;
+    let id = span
+        .broadcast
+        .and_then(|number| PayloadId::new(session, number, &entry[range.clone()]));
+    Some(Part { range, id })
+}
+
+/// Finds the messages in a log entry's payload, in order: one part for each broadcast, and one for
+/// each run of other messages. Ignores what cannot be decoded.
 pub fn parts(entry: &[u8]) -> Vec<Part> {
     let mut parts: Vec<Part> = Vec::new();
     for message in messages(entry) {
         match parts.last_mut() {
             Some(run) if run.id.is_none() && message.id.is_none() => {
-                run.range.end = message.range.end
+                run.range.end = message.range.end;
             }
             _ => parts.push(message),
         }

@@ -3,7 +3,7 @@
 
 use bytes::{Buf as _, BufMut as _};
 
-/// What precedes the entries in a chunk's payload.
+/// The header of a chunk, which precedes the entries in its payload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChunkHead {
     /// The offset of the first message. It is below the consumer's start if that lies within a
@@ -21,7 +21,7 @@ pub struct ChunkHead {
 }
 
 impl ChunkHead {
-    /// The length of its encoding in bytes.
+    /// The length of an encoded header, in bytes.
     pub const LEN: usize = 30;
 
     /// The offset after the last message.
@@ -29,7 +29,11 @@ impl ChunkHead {
         self.first.saturating_add(self.messages.into())
     }
 
-    /// Overwrites the first [`Self::LEN`] bytes of a payload, and panics if it is shorter.
+    /// Writes the header over the first [`Self::LEN`] bytes of a chunk's payload.
+    ///
+    /// # Panics
+    ///
+    /// If the payload is shorter than that.
     pub fn write(&self, mut payload: &mut [u8]) {
         payload.put_u64_le(self.first);
         payload.put_u32_le(self.messages);
@@ -38,7 +42,7 @@ impl ChunkHead {
         payload.put_u64_le(self.last);
     }
 
-    /// `None` if the payload is too short.
+    /// Reads the header at the start of a chunk's payload; `None` if the payload is too short.
     pub fn read(payload: &[u8]) -> Option<Self> {
         let mut head = payload.get(..Self::LEN)?;
         Some(Self {

@@ -3,12 +3,20 @@
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
-use super::{Error, NumberRange, Result, take, take_range, take_u8, take_u32, take_u64};
+use super::{
+    Error, NumberRange, Result, decode_protobuf, take, take_range, take_u8, take_u32, take_u64,
+};
 use crate::buffer::Append;
-use crate::queue;
+use crate::{GroupId, queue};
 
+// The flags of a delivery.
 const FLAG_REDELIVERED: u8 = 1;
 const FLAG_EARLY: u8 = 2;
+
+/// The room that is reserved for the fields of a delivery that precede its payload.
+const DELIVERY_HEADER_CAPACITY: usize = 48;
+/// The room that is reserved for all of the events but their deliveries.
+const EVENTS_HEADER_CAPACITY: usize = 64;
 
 /// A message that a queue sends to a consumer's session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,8 +42,8 @@ pub struct Delivery {
     pub acquired: u32,
     /// How many earlier deliveries of the message failed.
     pub failed: u32,
-    /// The publish payload; [`Stored::decode`](super::Stored::decode) reads it. Or a
-    /// [chunk](super::ChunkHead).
+    /// A publish payload, which [`Stored::decode`](super::Stored::decode) reads, or a
+    /// [chunk](super::ChunkHead) of a stream.
     pub payload: Bytes,
 }
 
@@ -43,7 +51,7 @@ pub struct Delivery {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Events {
     /// The queue's group.
-    pub group: u64,
+    pub group: GroupId,
     /// The recovery epoch of the leader that sends this. Terms can only be compared within one
     /// epoch.
     pub recovery_epoch: u64,
@@ -66,91 +74,125 @@ pub struct Events {
 impl Events {
     /// Appends the encoded events to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
-        let bodies: usize = self.deliveries.iter().map(|d| d.payload.len() + 48).sum();
-        out.reserve(64 + bodies);
+        let deliveries_capacity: usize = self
+            .deliveries
+            .iter()
+            .map(|delivery| DELIVERY_HEADER_CAPACITY + delivery.payload.len())
+            .sum();
+        out.reserve(EVENTS_HEADER_CAPACITY + deliveries_capacity);
+
         out.put_u64_le(self.group);
         out.put_u64_le(self.recovery_epoch);
         out.put_u64_le(self.term);
         out.put_u64_le(self.applied);
         out.put_u32_le(self.credit);
+
         out.put_u32_le(self.refused.len() as u32);
         for range in &self.refused {
             out.put_u64_le(range.first);
             out.put_u32_le(range.len);
         }
+
         out.put_u32_le(self.replies.len() as u32);
         for (seq, reply) in &self.replies {
             out.put_u64_le(*seq);
             out.put_u32_le(reply.encoded_len() as u32);
             reply.encode(out).expect("a BytesMut grows as needed");
         }
+
         out.put_u32_le(self.deliveries.len() as u32);
         for delivery in &self.deliveries {
-            out.put_u32_le(delivery.consumer);
-            out.put_u64_le(delivery.delivery_id);
-            out.put_u64_le(delivery.seq);
-            out.put_u64_le(delivery.get_seq);
-            let redelivered = if delivery.redelivered {
-                FLAG_REDELIVERED
-            } else {
-                0
-            };
-            out.put_u8(redelivered | if delivery.is_early { FLAG_EARLY } else { 0 });
-            out.put_u32_le(delivery.acquired);
-            out.put_u32_le(delivery.failed);
-            out.put_u32_le(delivery.payload.len() as u32);
-            out.put_slice(&delivery.payload);
+            delivery.encode(out);
         }
     }
 
     /// Decodes what [`Events::encode`] wrote. The payloads of deliveries are slices of `bytes`, not
     /// copies.
+    ///
+    /// # Errors
+    /// If `bytes` is truncated, has an invalid field, or goes on after the last delivery.
     pub fn decode(bytes: &Bytes) -> Result<Self> {
-        let mut rest: &[u8] = bytes;
+        let input = &mut &bytes[..];
         let mut events = Self {
-            group: take_u64(&mut rest, "group")?,
-            recovery_epoch: take_u64(&mut rest, "recovery epoch")?,
-            term: take_u64(&mut rest, "term")?,
-            applied: take_u64(&mut rest, "applied")?,
-            credit: take_u32(&mut rest, "credit")?,
+            group: take_u64(input, "group")?,
+            recovery_epoch: take_u64(input, "recovery epoch")?,
+            term: take_u64(input, "term")?,
+            applied: take_u64(input, "applied")?,
+            credit: take_u32(input, "credit")?,
             ..Self::default()
         };
-        for _ in 0..take_u32(&mut rest, "refused count")? {
-            events.refused.push(take_range(&mut rest)?);
+
+        let refused_count = take_u32(input, "refused count")?;
+        for _ in 0..refused_count {
+            events.refused.push(take_range(input)?);
         }
-        for _ in 0..take_u32(&mut rest, "reply count")? {
-            let seq = take_u64(&mut rest, "reply number")?;
-            let len = take_u32(&mut rest, "reply length")? as usize;
-            let reply = queue::Reply::decode(take(&mut rest, len, "reply")?)
-                .map_err(|_| Error::Invalid("reply"))?;
+
+        let reply_count = take_u32(input, "reply count")?;
+        for _ in 0..reply_count {
+            let seq = take_u64(input, "reply number")?;
+            let len = take_u32(input, "reply length")? as usize;
+            let reply = decode_protobuf(take(input, len, "reply")?, "reply")?;
             events.replies.push((seq, reply));
         }
-        for _ in 0..take_u32(&mut rest, "delivery count")? {
-            let consumer = take_u32(&mut rest, "delivery")?;
-            let delivery_id = take_u64(&mut rest, "delivery")?;
-            let seq = take_u64(&mut rest, "delivery")?;
-            let get_seq = take_u64(&mut rest, "delivery")?;
-            let flags = take_u8(&mut rest, "delivery")?;
-            let acquired = take_u32(&mut rest, "delivery")?;
-            let failed = take_u32(&mut rest, "delivery")?;
-            let len = take_u32(&mut rest, "delivery length")? as usize;
-            let payload = bytes.slice_ref(take(&mut rest, len, "delivery payload")?);
-            events.deliveries.push(Delivery {
-                consumer,
-                delivery_id,
-                seq,
-                get_seq,
-                redelivered: flags & FLAG_REDELIVERED != 0,
-                is_early: flags & FLAG_EARLY != 0,
-                acquired,
-                failed,
-                payload,
-            });
+
+        let delivery_count = take_u32(input, "delivery count")?;
+        for _ in 0..delivery_count {
+            events.deliveries.push(Delivery::decode(input, bytes)?);
         }
-        if rest.is_empty() {
-            Ok(events)
-        } else {
-            Err(Error::Invalid("end of events"))
+
+        if !input.is_empty() {
+            return Err(Error::Invalid("end of events"));
         }
+        Ok(events)
+    }
+}
+
+impl Delivery {
+    #[inline]
+    fn encode(&self, out: &mut BytesMut) {
+        let mut flags = 0;
+        if self.redelivered {
+            flags |= FLAG_REDELIVERED;
+        }
+        if self.is_early {
+            flags |= FLAG_EARLY;
+        }
+
+        out.put_u32_le(self.consumer);
+        out.put_u64_le(self.delivery_id);
+        out.put_u64_le(self.seq);
+        out.put_u64_le(self.get_seq);
+        out.put_u8(flags);
+        out.put_u32_le(self.acquired);
+        out.put_u32_le(self.failed);
+        out.put_u32_le(self.payload.len() as u32);
+        out.put_slice(&self.payload);
+    }
+
+    /// Takes a delivery from the front of `input`, which is a part of `buffer`. Its payload shares
+    /// that buffer.
+    #[inline]
+    fn decode(input: &mut &[u8], buffer: &Bytes) -> Result<Self> {
+        let consumer = take_u32(input, "delivery")?;
+        let delivery_id = take_u64(input, "delivery")?;
+        let seq = take_u64(input, "delivery")?;
+        let get_seq = take_u64(input, "delivery")?;
+        let flags = take_u8(input, "delivery")?;
+        let acquired = take_u32(input, "delivery")?;
+        let failed = take_u32(input, "delivery")?;
+        let len = take_u32(input, "delivery length")? as usize;
+        let payload = buffer.slice_ref(take(input, len, "delivery payload")?);
+
+        Ok(Self {
+            consumer,
+            delivery_id,
+            seq,
+            get_seq,
+            redelivered: flags & FLAG_REDELIVERED != 0,
+            is_early: flags & FLAG_EARLY != 0,
+            acquired,
+            failed,
+            payload,
+        })
     }
 }

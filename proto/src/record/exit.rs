@@ -2,21 +2,22 @@
 //! for users.
 
 /// Why a message has left its queue. A client or an operator has asked for each reason but the
-/// last.
+/// last. The order of the variants is stored, and never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Exit {
-    /// A consumer has acknowledged it, or has taken it without acknowledgement.
+    /// A consumer has acknowledged the message, or has taken it without acknowledgement.
     Acknowledged,
-    /// A consumer has rejected it without requeue, and the queue had no dead-letter exchange.
+    /// A consumer has rejected the message without requeue, and the queue had no dead-letter
+    /// exchange.
     Rejected,
-    /// Its time to live has passed, and the queue had no dead-letter exchange. In a stream:
-    /// retention by age.
+    /// The message's time to live has passed, and the queue had no dead-letter exchange. In a
+    /// stream: retention by age.
     Expired,
     /// The queue exceeded a length limit, and had no dead-letter exchange. In a stream: retention
     /// by size.
     MaxLen,
-    /// It exceeded the delivery limit, and the queue had no dead-letter exchange.
+    /// The message exceeded the delivery limit, and the queue had no dead-letter exchange.
     DeliveryLimit,
     /// The queue was purged.
     Purged,
@@ -24,15 +25,15 @@ pub enum Exit {
     Deleted,
     /// The queue held another message with the same deduplication header, or remembered one.
     Duplicate,
-    /// It became a dead letter, and its targets have it.
+    /// The message became a dead letter, and its targets have it.
     DeadLettered,
-    /// It became a dead letter, and at least one of its targets has refused it.
+    /// The message became a dead letter, and at least one of its targets has refused it.
     Refused,
-    /// It became a dead letter, and its exchange led to no queue.
+    /// The message became a dead letter, and its exchange led to no queue.
     NoRoute,
-    /// It became a dead letter, and all its targets would have closed a cycle.
+    /// The message became a dead letter, and all its targets would have closed a cycle.
     Cycle,
-    /// No intact copy of it was left.
+    /// No intact copy of the message was left.
     Lost,
 }
 

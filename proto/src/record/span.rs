@@ -9,40 +9,52 @@ use super::{
 };
 
 /// Where a command lies in its entry's payload.
-pub(super) struct Span {
+pub(super) struct CommandSpan {
+    /// The command's bytes, with its header.
     pub(super) command: Range<usize>,
-    /// Where its publish payload starts, if it has one. That is the end of the command.
-    pub(super) message: Option<usize>,
-    /// The number of a broadcast.
+    /// Where the command's publish payload starts, if it has one. It reaches to the command's end.
+    pub(super) message_start: Option<usize>,
+    /// The number of the broadcast, if the command is one.
     pub(super) broadcast: Option<u64>,
 }
 
 impl<'a> Batch<'a> {
-    /// The batch's commands, up to the first that is cut short.
-    pub(super) fn spans(self) -> impl Iterator<Item = Span> + use<'a> {
-        let mut rest = self.encoded;
-        let end = self.offset + self.encoded.len();
-        std::iter::from_fn(move || {
-            let start = end - rest.len();
-            let kind = take_u8(&mut rest, "command kind").ok()?;
-            let mut payload = take_long(&mut rest, "command").ok()?;
-            let broadcast = (kind == KIND_BROADCAST)
-                .then(|| take_u64(&mut payload, "broadcast").ok())
-                .flatten();
-            let has_message = match kind {
-                KIND_RESTORE | KIND_APPEND | KIND_CALL => {
-                    take_long(&mut payload, "request").is_ok() && !payload.is_empty()
-                }
-                _ => kind == KIND_PUBLISH || broadcast.is_some(),
-            };
-            let command = start..end - rest.len();
-            Some(Span {
-                message: has_message.then(|| command.end - payload.len()),
-                command,
-                broadcast,
-            })
-        })
+    /// Finds the batch's commands, up to the first that is cut short.
+    pub(super) fn spans(self) -> impl Iterator<Item = CommandSpan> + use<'a> {
+        let mut input = self.encoded;
+        let batch_end = self.offset + self.encoded.len();
+        std::iter::from_fn(move || take_span(&mut input, batch_end))
     }
+}
+
+/// Takes one command from the front of `input`, which ends at `input_end` of its entry's payload.
+#[inline]
+fn take_span(input: &mut &[u8], input_end: usize) -> Option<CommandSpan> {
+    let start = input_end - input.len();
+    let kind = take_u8(input, "command kind").ok()?;
+    let mut payload = take_long(input, "command").ok()?;
+    let end = input_end - input.len();
+
+    // What precedes the message is taken off `payload`.
+    let mut broadcast = None;
+    let has_message = match kind {
+        KIND_PUBLISH => true,
+        KIND_BROADCAST => {
+            broadcast = take_u64(&mut payload, "broadcast").ok();
+            broadcast.is_some()
+        }
+        KIND_RESTORE | KIND_APPEND | KIND_CALL => {
+            let description = take_long(&mut payload, "request");
+            description.is_ok() && !payload.is_empty()
+        }
+        _ => false,
+    };
+
+    Some(CommandSpan {
+        command: start..end,
+        message_start: has_message.then(|| end - payload.len()),
+        broadcast,
+    })
 }
 
 /// Whether `range` has a byte in one of the `holes`.
@@ -52,50 +64,44 @@ pub fn is_in_hole(holes: &[Range<usize>], range: Range<usize>) -> bool {
         .any(|hole| hole.start < range.end && range.start < hole.end)
 }
 
-/// Passes each command of a log entry's payload to `take`, as a batch of its own, unless its
-/// message has a byte in one of the `holes`. A call is then passed without its message, so that its
-/// other effects are not lost with that.
+/// Passes each command of a damaged log entry's payload to `apply`, as a batch of its own.
+///
+/// A command is skipped if its message has a byte in one of the `holes`. Only a call is then passed
+/// without its message, so that its other effects are not lost with that.
 pub fn for_intact_commands(
     payload: &[u8],
     holes: &[Range<usize>],
-    mut take: impl FnMut(Batch<'_>),
+    mut apply: impl FnMut(Batch<'_>),
 ) {
     for batch in batches(payload).flatten() {
-        for (
-            Span {
-                command, message, ..
-            },
-            nth,
-        ) in batch.spans().zip(0..u64::from(batch.count))
-        {
-            let first_seq = batch.first_seq.wrapping_add(nth);
-            let offset = command.start;
-            let mut take = |encoded: &[u8]| {
-                take(Batch {
-                    first_seq,
-                    count: 1,
-                    offset,
-                    encoded,
-                    ..batch
-                })
+        for (span, position) in batch.spans().zip(0..u64::from(batch.count)) {
+            let command = span.command;
+            let single = Batch {
+                first_seq: batch.first_seq.wrapping_add(position),
+                count: 1,
+                offset: command.start,
+                encoded: &payload[command.clone()],
+                ..batch
             };
-            match message.filter(|message| is_in_hole(holes, *message..command.end)) {
-                None => take(&payload[command]),
-                Some(message) if payload[offset] == KIND_CALL => {
-                    let request = &payload[offset + COMMAND_HEADER_LEN..message];
-                    take(
-                        &[
-                            &[KIND_CALL][..],
-                            &(request.len() as u32).to_le_bytes(),
-                            request,
-                        ]
-                        .concat(),
-                    );
+
+            match span.message_start {
+                Some(message_start) if is_in_hole(holes, message_start..command.end) => {
+                    if payload[command.start] == KIND_CALL {
+                        let request = &payload[command.start + COMMAND_HEADER_LEN..message_start];
+                        let encoded = &encode_call(request);
+                        apply(Batch { encoded, ..single });
+                    }
                 }
-                Some(_) => {}
+                _ => apply(single),
             }
         }
     }
+}
+
+/// Encodes a call without a message. `request` includes its length prefix.
+fn encode_call(request: &[u8]) -> Vec<u8> {
+    let len = (request.len() as u32).to_le_bytes();
+    [&[KIND_CALL][..], &len, request].concat()
 }
 
 #[cfg(test)]
@@ -114,11 +120,15 @@ mod tests {
                 },
                 first_seq,
             );
-            (0..3).for_each(|_| batch.publish(&Publish::default()));
+            for _ in 0..3 {
+                batch.publish(&Publish::default());
+            }
             batch.finish()
         };
         let payload = [batch(1), batch(4)].concat();
-        let starts = Vec::from_iter(messages(&payload).map(|message| message.range.start));
+        let starts: Vec<_> = messages(&payload)
+            .map(|message| message.range.start)
+            .collect();
         let left = |hole: Range<usize>| {
             let mut left = Vec::new();
             for_intact_commands(&payload, &[hole], |batch| left.push(batch.first_seq));

@@ -5,53 +5,73 @@ use bytes::{Bytes, BytesMut};
 
 use super::{BATCH_HEADER_LEN, BatchWriter, batches};
 
+/// Where a batch's header has the speculation: in its last 8 bytes.
 const FIELD: std::ops::Range<usize> = BATCH_HEADER_LEN - 8..BATCH_HEADER_LEN;
+/// The bit of the field that allows speculation at all.
+const FLAG_ALLOWED: u64 = 1;
+const FLAG_RESENT: u64 = 2;
+/// The field has the term above its two flags.
+const TERM_SHIFT: u32 = 2;
 
-/// Tells a queue which of its leaders may have delivered a batch's messages.
+/// Tells a queue which of its leaders may deliver a batch's messages before they are committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Speculation {
-    /// Only leaders of this or a later term may do so. It is the latest term that the session had
-    /// heard of.
+    /// Only leaders of this or a later term may deliver the messages early. It is the latest term
+    /// that the session knew of.
     pub term: u64,
     /// Whether the session has sent the batch before.
     pub is_resent: bool,
 }
 
 impl Speculation {
+    /// Decodes the field of a batch's header; `None` if it does not allow speculation.
     pub(super) fn decode(field: u64) -> Option<Self> {
-        (field & 1 != 0).then_some(Self {
-            term: field >> 2,
-            is_resent: field & 2 != 0,
+        if field & FLAG_ALLOWED == 0 {
+            return None;
+        }
+        Some(Self {
+            term: field >> TERM_SHIFT,
+            is_resent: field & FLAG_RESENT != 0,
         })
     }
 
+    /// Overwrites the field in the header of an encoded batch.
     fn write(self, batch: &mut [u8]) {
-        batch[FIELD]
-            .copy_from_slice(&(self.term << 2 | u64::from(self.is_resent) << 1 | 1).to_le_bytes());
+        let mut field = (self.term << TERM_SHIFT) | FLAG_ALLOWED;
+        if self.is_resent {
+            field |= FLAG_RESENT;
+        }
+        batch[FIELD].copy_from_slice(&field.to_le_bytes());
     }
 
-    /// Sets [`Speculation::is_resent`] of an encoded batch, if it has that field. Copies the batch
-    /// if it is shared.
+    /// Sets [`Speculation::is_resent`] in an encoded batch, if that allows speculation. Copies the
+    /// batch if it has to change and its buffer is shared.
     pub fn set_resent(batch: &mut Bytes, is_resent: bool) {
-        let old = batches(batch)
-            .flatten()
-            .next()
-            .and_then(|batch| batch.speculation);
-        if let Some(old) = old.filter(|old| old.is_resent != is_resent) {
-            let mut bytes = BytesMut::from(std::mem::take(batch));
-            Self { is_resent, ..old }.write(&mut bytes);
-            *batch = bytes.freeze();
+        let decoded = batches(batch).flatten().next();
+        let Some(speculation) = decoded.and_then(|batch| batch.speculation) else {
+            return;
+        };
+        if speculation.is_resent == is_resent {
+            return;
         }
+
+        let mut bytes = BytesMut::from(std::mem::take(batch));
+        Self {
+            is_resent,
+            ..speculation
+        }
+        .write(&mut bytes);
+        *batch = bytes.freeze();
     }
 }
 
 impl BatchWriter {
     /// Lets the leaders from `term` on deliver this batch's messages before they are committed.
     pub fn allow_speculation(&mut self, term: u64) {
-        Speculation {
+        let speculation = Speculation {
             term,
             is_resent: false,
-        }
-        .write(&mut self.bytes);
+        };
+        speculation.write(&mut self.bytes);
     }
 }

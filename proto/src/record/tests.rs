@@ -213,5 +213,5 @@ fn a_broadcast_is_read_as_a_publish() {
     let payloads: Vec<_> = publishes(&batch)
         .map(|(offset, len)| &batch[offset as usize..][..len as usize])
         .collect();
-    assert_eq!((payloads[0], peek(&batch).1), (payloads[1], 2));
+    assert_eq!((payloads[0], peek(&batch).publishes), (payloads[1], 2));
 }

@@ -10,7 +10,7 @@ use super::{
     KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE,
     KIND_PARTS_LOST, KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_REMOVE_DEAD_LETTERS,
     KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_ROOM, KIND_SESSION_DOWN, KIND_SETTLE, KIND_STAT,
-    KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish, SessionId,
+    KIND_TICK, KIND_WRITTEN, LEN_PREFIX_LEN, NumberRange, Outcome, Publish, SessionId,
 };
 use crate::buffer::Append;
 use crate::queue;
@@ -23,7 +23,9 @@ pub(super) const BATCH_CAPACITY_MIN: usize = 512;
 pub struct BatchWriter {
     session: SessionId,
     first_seq: u64,
+    /// The number of commands so far.
     count: u32,
+    /// Room for the header, which [`BatchWriter::finish`] fills in, and the commands so far.
     pub(super) bytes: BytesMut,
 }
 
@@ -33,7 +35,8 @@ impl BatchWriter {
         Self::with_capacity(session, first_seq, 0)
     }
 
-    /// Like [`BatchWriter::new`], with room for a batch of at least `capacity` bytes.
+    /// Starts a batch with room for at least `capacity` bytes. `first_seq` is the sequence number
+    /// of its first command.
     pub fn with_capacity(session: SessionId, first_seq: u64, capacity: usize) -> Self {
         let mut bytes = BytesMut::with_capacity(capacity.max(BATCH_CAPACITY_MIN));
         bytes.resize(BATCH_HEADER_LEN, 0);
@@ -81,17 +84,18 @@ impl BatchWriter {
     pub fn publish(&mut self, message: &Publish<'_>) {
         let len = message.payload_len();
         self.bytes.reserve(COMMAND_HEADER_LEN + len);
-        self.header(KIND_PUBLISH, len);
+        self.begin_command(KIND_PUBLISH, len);
         message.encode(&mut self.bytes);
     }
 
     /// Adds a settlement. `ranges` must not be empty.
     pub fn settle(&mut self, outcome: Outcome, ranges: &[NumberRange]) {
-        self.ranges(KIND_SETTLE, &[outcome as u8], ranges);
+        self.put_ranges(KIND_SETTLE, &[outcome as u8], ranges);
     }
 
-    fn ranges(&mut self, kind: u8, prefix: &[u8], ranges: &[NumberRange]) {
-        self.header(kind, prefix.len() + ranges.len() * 12);
+    /// Adds a command whose payload is `prefix`, followed by `ranges`.
+    fn put_ranges(&mut self, kind: u8, prefix: &[u8], ranges: &[NumberRange]) {
+        self.begin_command(kind, prefix.len() + ranges.len() * NumberRange::ENCODED_LEN);
         self.bytes.extend_from_slice(prefix);
         for range in ranges {
             self.bytes.put_u64_le(range.first);
@@ -99,15 +103,15 @@ impl BatchWriter {
         }
     }
 
-    /// Adds a publish payload behind bytes that say more about it.
-    fn described(&mut self, kind: u8, description: &[u8], payload: &[u8]) {
-        self.header(kind, 4 + description.len() + payload.len());
+    /// Adds a command that has a `description` of a message, followed by its publish `payload`.
+    fn put_described_message(&mut self, kind: u8, description: &[u8], payload: &[u8]) {
+        self.begin_command(kind, LEN_PREFIX_LEN + description.len() + payload.len());
         self.bytes.put_u32_le(description.len() as u32);
         self.bytes.extend_from_slice(description);
         self.bytes.extend_from_slice(payload);
     }
 
-    /// Adds any other command.
+    /// Adds any command but a publish or a settlement.
     ///
     /// # Panics
     ///
@@ -115,70 +119,69 @@ impl BatchWriter {
     pub fn push(&mut self, command: &Command<'_>) {
         match command {
             Command::Restore { payload, state, .. } => {
-                self.described(KIND_RESTORE, &state.encode_to_vec(), payload)
+                self.put_described_message(KIND_RESTORE, &state.encode_to_vec(), payload);
             }
             Command::Append {
                 payload, append, ..
-            } => self.described(KIND_APPEND, &append.encode_to_vec(), payload),
+            } => {
+                self.put_described_message(KIND_APPEND, &append.encode_to_vec(), payload);
+            }
             Command::Call {
                 payload, request, ..
-            } => self.described(KIND_CALL, request, payload),
+            } => {
+                self.put_described_message(KIND_CALL, request, payload);
+            }
             Command::Room(size) => {
-                self.header(KIND_ROOM, 4);
+                self.begin_command(KIND_ROOM, size_of_val(size));
                 self.bytes.put_u32_le(*size);
             }
-            Command::Modify(modify) => self.message(KIND_MODIFY, modify),
-            Command::Attach(attach) => self.message(KIND_ATTACH, attach),
-            Command::Cancel(cancel) => self.message(KIND_CANCEL, cancel),
-            Command::Get(get) => self.message(KIND_GET, get),
-            Command::Purge => self.header(KIND_PURGE, 0),
-            Command::Stat => self.header(KIND_STAT, 0),
-            Command::Read(read) => self.message(KIND_READ, read),
-            Command::Delete(delete) => self.message(KIND_DELETE, delete),
-            Command::Written(written) => self.message(KIND_WRITTEN, written),
-            Command::RepliesReceived(received) => self.message(KIND_REPLIES_RECEIVED, received),
-            Command::Grant(grant) => self.message(KIND_GRANT, grant),
-            Command::EarlyReceipts(receipts) => self.message(KIND_EARLY_RECEIPTS, receipts),
-            Command::Fenced(fenced) => self.message(KIND_FENCED, fenced),
-            Command::MessagesLost(lost) => self.message(KIND_MESSAGES_LOST, lost),
-            Command::ChangeBackup(change) => self.message(KIND_CHANGE_BACKUP, change),
-            Command::Lease(lease) => self.message(KIND_LEASE, lease),
-            Command::ClockLag(lag) => self.message(KIND_CLOCK_LAG, lag),
-            Command::EndHandover => self.header(KIND_END_HANDOVER, 0),
-            Command::Tick => self.header(KIND_TICK, 0),
+            Command::Modify(modify) => self.put_protobuf(KIND_MODIFY, modify),
+            Command::Attach(attach) => self.put_protobuf(KIND_ATTACH, attach),
+            Command::Cancel(cancel) => self.put_protobuf(KIND_CANCEL, cancel),
+            Command::Get(get) => self.put_protobuf(KIND_GET, get),
+            Command::Purge => self.begin_command(KIND_PURGE, 0),
+            Command::Stat => self.begin_command(KIND_STAT, 0),
+            Command::Read(read) => self.put_protobuf(KIND_READ, read),
+            Command::Delete(delete) => self.put_protobuf(KIND_DELETE, delete),
+            Command::Written(written) => self.put_protobuf(KIND_WRITTEN, written),
+            Command::RepliesReceived(received) => {
+                self.put_protobuf(KIND_REPLIES_RECEIVED, received);
+            }
+            Command::Grant(grant) => self.put_protobuf(KIND_GRANT, grant),
+            Command::EarlyReceipts(receipts) => self.put_protobuf(KIND_EARLY_RECEIPTS, receipts),
+            Command::Fenced(fenced) => self.put_protobuf(KIND_FENCED, fenced),
+            Command::MessagesLost(lost) => self.put_protobuf(KIND_MESSAGES_LOST, lost),
+            Command::ChangeBackup(change) => self.put_protobuf(KIND_CHANGE_BACKUP, change),
+            Command::Lease(lease) => self.put_protobuf(KIND_LEASE, lease),
+            Command::ClockLag(lag) => self.put_protobuf(KIND_CLOCK_LAG, lag),
+            Command::EndHandover => self.begin_command(KIND_END_HANDOVER, 0),
+            Command::Tick => self.begin_command(KIND_TICK, 0),
             Command::RemoveDeadLetters(exit, ranges) => {
-                self.ranges(KIND_REMOVE_DEAD_LETTERS, &[*exit as u8], ranges)
+                self.put_ranges(KIND_REMOVE_DEAD_LETTERS, &[*exit as u8], ranges);
             }
-            Command::EntriesLost(ranges) => self.ranges(KIND_ENTRIES_LOST, &[], ranges),
+            Command::EntriesLost(ranges) => self.put_ranges(KIND_ENTRIES_LOST, &[], ranges),
             Command::PartsLost(index, holes) => {
-                self.ranges(KIND_PARTS_LOST, &index.to_le_bytes(), holes)
+                self.put_ranges(KIND_PARTS_LOST, &index.to_le_bytes(), holes);
             }
-            Command::Configure(configure) => self.message(KIND_CONFIGURE, configure),
-            Command::SessionDown(session) => self.message(
-                KIND_SESSION_DOWN,
-                &queue::SessionDown {
-                    node: session.node,
-                    incarnation: session.incarnation,
-                    id: session.id,
-                },
-            ),
-            Command::NodeDown { node, incarnation } => {
-                self.message(
-                    KIND_NODE_DOWN,
-                    &queue::NodeDown {
-                        node: *node,
-                        incarnation: *incarnation,
-                    },
-                );
+            Command::Configure(configure) => self.put_protobuf(KIND_CONFIGURE, configure),
+            &Command::SessionDown(SessionId {
+                node,
+                incarnation,
+                id,
+            }) => {
+                let down = queue::SessionDown {
+                    node,
+                    incarnation,
+                    id,
+                };
+                self.put_protobuf(KIND_SESSION_DOWN, &down);
             }
-            Command::NodeUnreachable { node, incarnation } => {
-                self.message(
-                    KIND_NODE_UNREACHABLE,
-                    &queue::NodeUnreachable {
-                        node: *node,
-                        incarnation: *incarnation,
-                    },
-                );
+            &Command::NodeDown { node, incarnation } => {
+                self.put_protobuf(KIND_NODE_DOWN, &queue::NodeDown { node, incarnation });
+            }
+            &Command::NodeUnreachable { node, incarnation } => {
+                let unreachable = queue::NodeUnreachable { node, incarnation };
+                self.put_protobuf(KIND_NODE_UNREACHABLE, &unreachable);
             }
             Command::Publish { .. } | Command::Settle { .. } => {
                 unreachable!("messages and settlements are pushed by their own methods")
@@ -200,23 +203,28 @@ impl BatchWriter {
         header.put_u64_le(self.first_seq);
         header.put_u32_le(self.count);
         header.put_u32_le(len);
+        // The rest of the header is the speculation field, which is already written.
+
         // A transient queue may keep the batch for long, and counts only its length.
-        if self.bytes.capacity() > 2 * self.bytes.len().max(BATCH_CAPACITY_MIN) {
+        let wastes_memory = self.bytes.capacity() > 2 * self.bytes.len().max(BATCH_CAPACITY_MIN);
+        if wastes_memory {
             return Bytes::copy_from_slice(&self.bytes);
         }
         self.bytes.freeze()
     }
 
-    pub(super) fn header(&mut self, kind: u8, len: usize) {
+    /// Counts a new command and writes its header. The caller appends exactly `payload_len` bytes.
+    pub(super) fn begin_command(&mut self, kind: u8, payload_len: usize) {
+        let len =
+            u32::try_from(payload_len).expect("a command is bounded by the message size limit");
         self.count += 1;
         self.bytes.put_u8(kind);
-        self.bytes.put_u32_le(
-            u32::try_from(len).expect("a command is bounded by the message size limit"),
-        );
+        self.bytes.put_u32_le(len);
     }
 
-    fn message<M: prost::Message>(&mut self, kind: u8, message: &M) {
-        self.header(kind, message.encoded_len());
+    /// Adds a command whose payload is a protobuf message.
+    fn put_protobuf<M: prost::Message>(&mut self, kind: u8, message: &M) {
+        self.begin_command(kind, message.encoded_len());
         message
             .encode(&mut self.bytes)
             .expect("a BytesMut grows as needed");

@@ -2,7 +2,7 @@
 //! would hide.
 
 use warren_cluster::log::memory::Record;
-use warren_cluster::log::{LogStore as _, ReplicaState};
+use warren_cluster::log::{EntryId, LogStore as _, ReplicaState};
 use warren_cluster::{GroupId, NodeId};
 use warren_machines::metadata::arguments::LeaderLocator;
 use warren_machines::metadata::{Change, DeclareQueue, Placement, place_replicas};
@@ -431,7 +431,7 @@ impl World {
             let state = self.stored(id, group);
             is_in_snapshot |= entry.index <= state.snapshot_index;
             let store = self.nodes[&id].store.memory();
-            let key = (group, state.generation, entry.index);
+            let key = EntryId::new(group, state.generation, entry.index);
             match how {
                 0 => store.corrupt(Record::Entry(group, state.generation, entry.index)),
                 1 => store.corrupt_range(key, run.clone()),

@@ -23,7 +23,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use warren_model::message::bundle;
 use warren_proto::queue::{MessagesLost, StreamFrom, stream_from::At};
-use warren_proto::record::{NumberRange, counted_publishes, is_in_hole, publishes};
+use warren_proto::record::{CountedPublish, NumberRange, counted_publishes, is_in_hole, publishes};
 
 use crate::base::snapshot::{Error, NUMBER_MAX, Reader, Writer, are_ascending};
 use crate::base::{Base, Config, LogRef, TREE_ENTRY, Verdict};
@@ -675,7 +675,12 @@ impl Stream {
 
         let mut spans = Vec::new();
         let mut offsets_before = 0;
-        for (position, (start, len, messages)) in (0..).zip(counted_publishes(payload)) {
+        for (position, publish) in (0..).zip(counted_publishes(payload)) {
+            let CountedPublish {
+                offset: start,
+                len,
+                messages,
+            } = publish;
             if is_in_ranges(skipped, position) {
                 continue;
             }

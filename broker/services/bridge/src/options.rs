@@ -41,7 +41,9 @@ impl Options {
             .map(|(_, name)| mechanism(name))
             .collect::<Result<_, _>>()?;
         if uri.is_tls {
-            Settings::default().with_query(&uri.query)?;
+            Settings::default()
+                .with_query(&uri.query)
+                .map_err(|error| error.to_string())?;
         }
         let heartbeat_s = number("heartbeat", 10)?.try_into().unwrap_or(u16::MAX);
         let timeout_ms = number("connection_timeout", 60_000)?;

@@ -60,7 +60,7 @@ pub(super) async fn connect(uri: &Uri, call_timeout: Duration) -> Result<Connect
 async fn secure(uri: &Uri, stream: TcpStream) -> Result<Box<dyn Stream>, Error> {
     let settings = Settings::verifying()
         .with_query(&uri.query)
-        .map_err(Error::Usage)?;
+        .map_err(|error| Error::Usage(error.to_string()))?;
     let credentials =
         Credentials::read_for_client(settings).map_err(|error| Error::Usage(error.to_string()))?;
     let stream = timeout(CONNECT_TIMEOUT, credentials.connect(&uri.host, stream)).await;

@@ -14,16 +14,17 @@ use crate::GroupId;
 /// A group with no more than this many bytes waiting is never held back.
 const LIGHT_BYTES_MAX: usize = 32 << 10;
 
-/// The requests that wait for the disk.
+/// The requests that wait for the disk, in the order of their submission.
 #[derive(Default)]
 pub struct Backlog {
-    /// Each with its size in bytes.
+    /// Each request, with its size in bytes.
     waiting: VecDeque<(Request, usize)>,
+    /// The sum of the sizes in `waiting`.
     bytes: usize,
 }
 
 impl Backlog {
-    /// Adds a request.
+    /// Adds a request behind all others.
     pub fn push(&mut self, request: Request) {
         let bytes = request.writes.iter().map(Write::len).sum();
         self.bytes += bytes;
@@ -35,6 +36,7 @@ impl Backlog {
         self.waiting.is_empty()
     }
 
+    /// The size of all waiting requests.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -44,23 +46,33 @@ impl Backlog {
         self.bytes > LIGHT_BYTES_MAX
     }
 
-    /// Removes the requests of the next batch, about `bytes_max` bytes at most. Only for a
-    /// congested store can there be none although some wait.
+    /// Removes and returns the requests of the next batch: about `bytes_max` bytes at most. If the
+    /// store `is_congested`, busy groups are held back, so the batch can be empty although requests
+    /// wait.
     pub fn take(&mut self, bytes_max: usize, is_congested: bool) -> Vec<Request> {
         let mut batch = Vec::new();
         let all_fit = self.bytes <= bytes_max;
-        let mut take = |request, bytes| {
+        let mut add_to_batch = |request, bytes| {
             self.bytes -= bytes;
             batch.push(request);
         };
         if is_congested {
-            take_light_groups(&mut self.waiting, take);
+            take_light_groups(&mut self.waiting, add_to_batch);
         } else if all_fit {
-            self.waiting
-                .drain(..)
-                .for_each(|(request, bytes)| take(request, bytes));
+            for (request, bytes) in self.waiting.drain(..) {
+                add_to_batch(request, bytes);
+            }
         } else {
-            take_fair_shares(&mut self.waiting, bytes_max, take);
+            take_fair_shares(&mut self.waiting, bytes_max, add_to_batch);
+        }
+
+        if self.waiting.is_empty() {
+            assert_eq!(self.bytes, 0, "an empty backlog has no bytes");
+        } else {
+            assert!(
+                is_congested || !batch.is_empty(),
+                "only congestion holds back all requests"
+            );
         }
         batch
     }
@@ -68,77 +80,82 @@ impl Backlog {
 
 /// How many bytes a group has queued, and how many of them the batch has taken.
 #[derive(Clone, Copy, Default)]
-struct Group {
-    waiting: usize,
-    taken: usize,
+struct GroupLoad {
+    waiting_bytes: usize,
+    taken_bytes: usize,
 }
 
-/// Removes requests of about `bytes_max` bytes in total from `waiting`, and passes each to `take`.
-/// The remaining requests come first in the next batch.
+/// Removes requests of about `bytes_max` bytes in total from `waiting`, with a fair share for each
+/// group, and passes each to `add_to_batch`. The remaining requests come first in the next batch.
 fn take_fair_shares(
     waiting: &mut VecDeque<(Request, usize)>,
     bytes_max: usize,
-    mut take: impl FnMut(Request, usize),
+    mut add_to_batch: impl FnMut(Request, usize),
 ) {
-    let mut groups = by_group(waiting);
-    let wanted = || groups.values().map(|group| group.waiting);
-    let share = fair_share(wanted().collect(), bytes_max);
+    let mut loads = load_by_group(waiting);
+    let demands = loads.values().map(|load| load.waiting_bytes);
+    let share = fair_share(demands.clone().collect(), bytes_max);
+
     // A single request can be larger than its group's share. So the groups that exceed their share
     // also have a combined limit.
-    let small = wanted().filter(|bytes| *bytes <= share).sum::<usize>();
-    let mut left_for_large = bytes_max.saturating_sub(small).max(1);
-    let mut left = VecDeque::new();
+    let small_groups_bytes: usize = demands.filter(|bytes| *bytes <= share).sum();
+    let mut left_for_large_groups = bytes_max.saturating_sub(small_groups_bytes).max(1);
+
+    let mut postponed = VecDeque::new();
     for (request, bytes) in waiting.drain(..) {
-        let group = groups.entry(request.group()).or_default();
-        let is_large = group.waiting > share;
-        if is_large && (group.taken >= share || left_for_large == 0) {
-            left.push_back((request, bytes));
-            continue;
+        let load = loads.entry(request.group()).or_default();
+        if load.waiting_bytes > share {
+            // Once this holds, it does for all later requests of the group, which keeps their
+            // order.
+            if load.taken_bytes >= share || left_for_large_groups == 0 {
+                postponed.push_back((request, bytes));
+                continue;
+            }
+            load.taken_bytes += bytes.max(1);
+            left_for_large_groups = left_for_large_groups.saturating_sub(bytes);
         }
-        if is_large {
-            group.taken += bytes.max(1);
-            left_for_large = left_for_large.saturating_sub(bytes);
-        }
-        take(request, bytes);
+        add_to_batch(request, bytes);
     }
-    *waiting = left;
+    *waiting = postponed;
 }
 
-/// Moves the requests of groups that have at most [`LIGHT_BYTES_MAX`] waiting from `waiting` to
-/// `take`.
+/// Removes from `waiting` the requests of the groups that have at most [`LIGHT_BYTES_MAX`] queued,
+/// and passes each to `add_to_batch`.
 fn take_light_groups(
     waiting: &mut VecDeque<(Request, usize)>,
-    mut take: impl FnMut(Request, usize),
+    mut add_to_batch: impl FnMut(Request, usize),
 ) {
-    let groups = by_group(waiting);
+    let loads = load_by_group(waiting);
     for (request, bytes) in std::mem::take(waiting) {
-        if groups[&request.group()].waiting <= LIGHT_BYTES_MAX {
-            take(request, bytes);
+        if loads[&request.group()].waiting_bytes <= LIGHT_BYTES_MAX {
+            add_to_batch(request, bytes);
         } else {
             waiting.push_back((request, bytes));
         }
     }
 }
 
-fn by_group(waiting: &VecDeque<(Request, usize)>) -> FxHashMap<Option<GroupId>, Group> {
-    let mut groups: FxHashMap<Option<GroupId>, Group> = FxHashMap::default();
+/// Sums up the queued bytes of each group. The requests without a group count as one more group.
+fn load_by_group(waiting: &VecDeque<(Request, usize)>) -> FxHashMap<Option<GroupId>, GroupLoad> {
+    let mut loads: FxHashMap<Option<GroupId>, GroupLoad> = FxHashMap::default();
     for (request, bytes) in waiting {
-        groups.entry(request.group()).or_default().waiting += bytes;
+        loads.entry(request.group()).or_default().waiting_bytes += bytes;
     }
-    groups
+    loads
 }
 
-/// The max-min fair share of `available`: groups that want less than an equal part leave the rest
-/// to the others.
-fn fair_share(mut wanted: Vec<usize>, mut available: usize) -> usize {
-    wanted.sort_unstable();
-    let count = wanted.len();
-    for (before, bytes) in wanted.into_iter().enumerate() {
-        let equal_part = available / (count - before);
-        if bytes > equal_part {
+/// The max-min fair share of `available` bytes: groups that demand less than an equal part leave
+/// the rest to the others. `usize::MAX` if all `demands` can be met.
+fn fair_share(mut demands: Vec<usize>, mut available: usize) -> usize {
+    demands.sort_unstable();
+    let mut groups_left = demands.len();
+    for demand in demands {
+        let equal_part = available / groups_left;
+        if demand > equal_part {
             return equal_part.max(1);
         }
-        available -= bytes;
+        available -= demand;
+        groups_left -= 1;
     }
     usize::MAX
 }
@@ -219,7 +236,7 @@ mod tests {
         waiting.push_back(request(2, 1, 10));
         let mut taken = Vec::new();
         take_fair_shares(&mut waiting, 10_000, |request, _| {
-            taken.push(index(&request))
+            taken.push(index(&request));
         });
         assert_eq!(taken, [(Some(1), 1), (Some(2), 1)]);
         assert_eq!(waiting.len(), 4);
@@ -241,7 +258,7 @@ mod tests {
         waiting.extend((101..=200).map(|index| request(3, index, 1_000)));
         let mut taken = Vec::new();
         take_fair_shares(&mut waiting, 10_000, |request, _| {
-            taken.push(index(&request))
+            taken.push(index(&request));
         });
         let of = |group| -> Vec<u64> {
             let own = taken.iter().filter(|(of, _)| *of == Some(group));

@@ -1,4 +1,4 @@
-//! How large a batch may be.
+//! The size limit for the writer's batches.
 //!
 //! A request that arrives during a write has to wait for that write. So under overload, a batch is
 //! limited to the bytes that the disk writes in [`BATCH_TIME`], or in a multiple of its latency if
@@ -10,9 +10,10 @@ use std::time::Duration;
 const BATCH_TIME: Duration = Duration::from_millis(10);
 /// A batch takes at least this multiple of the disk's latency, so that most of the time is spent on
 /// writing.
-const LATENCIES: u32 = 4;
-/// The bounds for a batch's size limit.
+const LATENCIES_PER_BATCH: u32 = 4;
+/// The size limit never falls below this. A batch up to this size measures the disk's latency.
 const BATCH_BYTES_MIN: usize = 256 << 10;
+/// The size limit never rises above this.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 /// The size limit until the disk's speed is known.
 const BATCH_BYTES_FIRST: usize = 1 << 20;
@@ -29,7 +30,7 @@ pub(super) struct BatchSize {
 }
 
 impl BatchSize {
-    /// For a store that takes batches of up to `limit` bytes.
+    /// The first size limit for a store that takes batches of up to `limit` bytes.
     pub(super) fn new(limit: usize) -> Self {
         Self {
             bytes_max: BATCH_BYTES_FIRST,
@@ -38,23 +39,29 @@ impl BatchSize {
         }
     }
 
-    /// Records a sync.
-    pub(super) fn synced(&mut self, bytes: usize, took: Duration) {
+    /// Adapts the limit to a synced batch of `bytes` that has taken `duration`.
+    pub(super) fn record_sync(&mut self, bytes: usize, duration: Duration) {
         if bytes <= BATCH_BYTES_MIN {
             // The latency estimate falls at once and rises slowly. On a busy machine many writes
             // are slow for other reasons than the disk's latency, and larger batches would only
             // delay requests further.
-            self.latency = took.min((self.latency * 7 + took) / 8);
+            let moving_average = (self.latency * 7 + duration) / 8;
+            self.latency = duration.min(moving_average);
         }
+
         // Adapt the size limit only after large batches: small ones say little about the disk's
         // throughput.
         if bytes >= self.bytes_max / 2 {
-            let time = BATCH_TIME.max(LATENCIES * self.latency);
-            let in_time =
-                (bytes as f64 * time.as_secs_f64() / took.as_secs_f64().max(1e-6)) as usize;
+            let target_seconds = BATCH_TIME
+                .max(LATENCIES_PER_BATCH * self.latency)
+                .as_secs_f64();
+            // The minimum prevents a division by zero.
+            let seconds = duration.as_secs_f64().max(1e-6);
+            let target_bytes = (bytes as f64 * target_seconds / seconds) as usize;
+
             // If the store throttles writes, shrink the limit at once. It grows back slowly.
-            let max = in_time.min(self.bytes_max.midpoint(in_time));
-            self.bytes_max = max.clamp(BATCH_BYTES_MIN, self.limit);
+            let new_max = target_bytes.min(self.bytes_max.midpoint(target_bytes));
+            self.bytes_max = new_max.clamp(BATCH_BYTES_MIN, self.limit);
         }
     }
 
@@ -79,13 +86,13 @@ mod tests {
         ] {
             let mut size = BatchSize::new(usize::MAX);
             for _ in 0..50 {
-                size.synced(1_000, Duration::from_secs_f64(latency));
+                size.record_sync(1_000, Duration::from_secs_f64(latency));
             }
             let mut took = Duration::ZERO;
             for _ in 0..50 {
                 let bytes = size.bytes_max();
                 took = Duration::from_secs_f64(latency + bytes as f64 / speed);
-                size.synced(bytes, took);
+                size.record_sync(bytes, took);
             }
             assert!(
                 expected_ms.contains(&took.as_millis()),
@@ -93,7 +100,7 @@ mod tests {
             );
         }
         let mut size = BatchSize::new(usize::MAX);
-        size.synced(1_000, Duration::from_secs(1));
+        size.record_sync(1_000, Duration::from_secs(1));
         assert_eq!(size.bytes_max(), BATCH_BYTES_FIRST);
     }
 
@@ -102,7 +109,7 @@ mod tests {
         let mut size = BatchSize::new(usize::MAX);
         for _ in 0..200 {
             let bytes = size.bytes_max();
-            size.synced(bytes, Duration::from_secs_f64(12e-3 + bytes as f64 / 300e6));
+            size.record_sync(bytes, Duration::from_secs_f64(12e-3 + bytes as f64 / 300e6));
         }
         assert!(size.bytes_max() > 4 * BATCH_BYTES_MIN, "{size:?}");
     }
@@ -112,10 +119,10 @@ mod tests {
         let mut size = BatchSize::new(usize::MAX);
         for _ in 0..50 {
             for ms in [1, 20, 1] {
-                size.synced(1_000, Duration::from_millis(ms));
+                size.record_sync(1_000, Duration::from_millis(ms));
             }
             let bytes = size.bytes_max();
-            size.synced(bytes, Duration::from_secs_f64(bytes as f64 / 100e6));
+            size.record_sync(bytes, Duration::from_secs_f64(bytes as f64 / 100e6));
         }
         assert!(size.bytes_max() < 1_100_000, "{size:?}");
     }

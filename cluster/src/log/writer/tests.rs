@@ -1,5 +1,5 @@
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
+use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
 use super::super::memory::MemoryStore;
@@ -273,7 +273,7 @@ fn a_failure_is_final() {
     let store = Arc::new(MemoryStore::new());
     let (fatal_tx, fatal_rx) = mpsc::channel();
     let writer = Writer::start(store.clone(), move |error| {
-        fatal_tx.send(error).expect("the test is waiting")
+        fatal_tx.send(error).expect("the test is waiting");
     })
     .expect("a thread");
     let (listener, report_rx) = listener();
@@ -312,7 +312,7 @@ fn a_panic_is_final_too() {
     let (fatal_tx, fatal_rx) = mpsc::channel();
     let store = Arc::new(MemoryStore::new());
     let writer = Writer::start(store, move |error| {
-        fatal_tx.send(error).expect("the test is waiting")
+        fatal_tx.send(error).expect("the test is waiting");
     })
     .expect("a thread");
     let done = Done {

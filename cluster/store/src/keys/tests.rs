@@ -97,7 +97,7 @@ fn every_flipped_bit_is_noticed_and_corrected() {
         assert_eq!(
             (
                 decode_record(&key, &value),
-                corrected(&key, &value).as_ref()
+                correct_record(&key, &value).as_ref()
             ),
             (None, Some(&written)),
             "{bit}"
@@ -105,14 +105,17 @@ fn every_flipped_bit_is_noticed_and_corrected() {
     }
     let other = entry(1, 2, 4);
     assert_eq!(
-        (decode_record(&other, &written), corrected(&other, &written)),
+        (
+            decode_record(&other, &written),
+            correct_record(&other, &written)
+        ),
         (None, None)
     );
     for len in 0..written.len() {
         assert_eq!(
             (
                 decode_record(&key, &written[..len]),
-                corrected(&key, &written[..len])
+                correct_record(&key, &written[..len])
             ),
             (None, None),
             "{len}"
@@ -146,6 +149,6 @@ proptest::proptest! {
             [one, other] => run_len == 1 && one % stripe_len != other % stripe_len,
             _ => false,
         };
-        assert!(corrected(b"key", &value).map_or(!is_small, |corrected| corrected == written));
+        assert!(correct_record(b"key", &value).map_or(!is_small, |corrected| corrected == written));
     }
 }

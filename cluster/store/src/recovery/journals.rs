@@ -42,7 +42,8 @@ pub(super) fn find(file: &[u8], mut start: usize, store_id: &StoreId) -> Vec<Fou
     let mut found = Vec::new();
     let mut has_skipped = false;
     while start < file.len() {
-        let Some(record) = record_at(file, start) else {
+        let readable = record_at(file, start);
+        let Some(record) = readable else {
             has_skipped = true;
             start = next_journal(file, start + 1, store_id);
             continue;
@@ -51,15 +52,15 @@ pub(super) fn find(file: &[u8], mut start: usize, store_id: &StoreId) -> Vec<Fou
         if record.key == store_id
             && let Some(writes) = decode_writes(files::payload(&record.value))
         {
-            let mut journal = FoundJournal {
-                writes,
-                lacks_records: false,
-            };
             // What was skipped may also belong to an earlier write.
-            journal.lacks_records =
-                has_skipped && !are_readable(file, journal.last().offset as usize, start);
+            let last_write = writes.last().expect("a journal has a write");
+            let records_start = last_write.mark.offset as usize;
+            let lacks_records = has_skipped && !are_readable(file, records_start, start);
+            found.push(FoundJournal {
+                writes,
+                lacks_records,
+            });
             has_skipped = false;
-            found.push(journal);
         }
         start += record.len();
     }
@@ -71,8 +72,8 @@ pub(super) fn store_id_in(ring: &[u8]) -> Option<StoreId> {
     record_at(ring, 0)?.key.try_into().ok()
 }
 
-/// Returns `None` unless the `payload` of a journal has one or more writes, with the numbers that
-/// it announces.
+/// Decodes the `payload` of a journal. `None` unless it has one or more writes, with the numbers
+/// that it announces.
 fn decode_writes(mut payload: &[u8]) -> Option<Vec<LoggedWrite>> {
     let first_number = payload.try_get_u64_le().ok()?;
     let mut writes = Vec::new();
@@ -113,15 +114,15 @@ fn are_readable(file: &[u8], mut start: usize, end: usize) -> bool {
 /// The record at `start`. Its parity can correct its value, and its checksum a flipped bit in its
 /// header or its key.
 fn record_at(file: &[u8], start: usize) -> Option<Record<'_>> {
-    let (&header, rest) = file.get(start..)?.split_first_chunk()?;
-    if let Some((key, value)) = files::record(header, rest) {
+    let (&header, after_header) = file.get(start..)?.split_first_chunk()?;
+    if let Some((key, value)) = files::split_record(header, after_header) {
         if keys::decode_record(key, value).is_some() {
             return Some(Record {
                 key: key.to_vec(),
                 value: Cow::Borrowed(value),
             });
         }
-        if let Some(corrected) = keys::corrected(key, value) {
+        if let Some(corrected) = keys::correct_record(key, value) {
             return Some(Record {
                 key: key.to_vec(),
                 value: Cow::Owned(corrected),
@@ -134,30 +135,37 @@ fn record_at(file: &[u8], start: usize) -> Option<Record<'_>> {
             });
         }
     }
-    with_corrected_header(header, rest)
+    with_corrected_header(header, after_header)
 }
 
 /// The key for which `value` is intact, if it differs from `key` in one bit.
 fn corrected_key(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
-    (0..8 * key.len()).find_map(|bit| {
-        let mut key = key.to_vec();
-        flip(&mut key, bit);
-        keys::decode_record(&key, value).is_some().then_some(key)
-    })
+    for bit in 0..8 * key.len() {
+        let mut candidate = key.to_vec();
+        flip(&mut candidate, bit);
+        if keys::decode_record(&candidate, value).is_some() {
+            return Some(candidate);
+        }
+    }
+    None
 }
 
-/// The intact record at the start of `rest`, if its header differs from `header` in one bit.
-fn with_corrected_header(header: [u8; HEADER_LEN], rest: &[u8]) -> Option<Record<'_>> {
-    (0..8 * HEADER_LEN).find_map(|bit| {
-        let mut header = header;
-        flip(&mut header, bit);
-        let (key, value) = files::record(header, rest)?;
-        keys::decode_record(key, value)?;
-        Some(Record {
-            key: key.to_vec(),
-            value: Cow::Borrowed(value),
-        })
-    })
+/// The intact record at the start of `after_header`, if its header differs from `header` in one
+/// bit.
+fn with_corrected_header(header: [u8; HEADER_LEN], after_header: &[u8]) -> Option<Record<'_>> {
+    for bit in 0..8 * HEADER_LEN {
+        let mut candidate = header;
+        flip(&mut candidate, bit);
+        if let Some((key, value)) = files::split_record(candidate, after_header)
+            && keys::decode_record(key, value).is_some()
+        {
+            return Some(Record {
+                key: key.to_vec(),
+                value: Cow::Borrowed(value),
+            });
+        }
+    }
+    None
 }
 
 fn flip(bytes: &mut [u8], bit: usize) {

@@ -2,16 +2,19 @@
 //!
 //! ```text
 //! batch     = sequence:u64 count:u32 operation*count                  little-endian
-//! operation = tag:u8 family:varint? (len:varint bytes){1,2}           without a family, it is the replicas'
+//! operation = tag:u8 family:varint? (len:varint bytes){1,2}
 //! ```
+//!
+//! An operation without a family belongs to the default one, which is the replicas'.
 
 use bytes::Buf as _;
 use rocksdb::{DB, WriteBatch};
 
 use super::tables::Flushed;
 use crate::mark::Mark;
-use crate::{entries, keys, replicas};
+use crate::{entries_family, keys, replicas_family};
 
+// The tags of the operations: RocksDB's `ValueType`.
 const DELETE: u8 = 0x0;
 const PUT: u8 = 0x1;
 const FAMILY_DELETE: u8 = 0x4;
@@ -48,22 +51,17 @@ enum Change<'a> {
 }
 
 impl LoggedWrite {
-    /// Returns `None` if `batch` makes no sense or has no mark.
+    /// Decodes a batch; `None` if it is malformed or has no mark.
     pub(super) fn decode(batch: &[u8]) -> Option<Self> {
         // A write that was replayed for one family has only that family's copy of the mark.
-        let mark_copy = keys::copy(&keys::MARK);
-        let mark =
-            operations(batch)?
-                .iter()
-                .rev()
-                .find_map(|operation| match operation.change {
-                    Change::Put { value }
-                        if operation.key == keys::MARK || operation.key == mark_copy =>
-                    {
-                        Mark::decode(value)
-                    }
-                    _ => None,
-                })?;
+        let mark_copy_key = keys::second_copy(&keys::MARK);
+        let mark = operations(batch)?.iter().rev().find_map(|operation| {
+            let is_mark = operation.key == keys::MARK || operation.key == mark_copy_key;
+            match operation.change {
+                Change::Put { value } if is_mark => Mark::decode(value),
+                _ => None,
+            }
+        })?;
         Some(Self {
             mark,
             batch: batch.to_vec(),
@@ -88,6 +86,7 @@ impl LoggedWrite {
         })
     }
 
+    /// Builds a batch of this write's operations that the tables lack and that `is_wanted` accepts.
     fn select(
         &self,
         db: &DB,
@@ -97,8 +96,8 @@ impl LoggedWrite {
         let mut batch = WriteBatch::default();
         for operation in operations(&self.batch).expect("the batch has been decoded before") {
             let (family, last_flushed) = match operation.family {
-                Family::Replicas => (replicas(db), flushed.replicas.number),
-                Family::Entries => (entries(db), flushed.entries.number),
+                Family::Replicas => (replicas_family(db), flushed.replicas.number),
+                Family::Entries => (entries_family(db), flushed.entries.number),
             };
             // A family must not get a write twice: a single delete cancels only one put.
             if self.mark.number <= last_flushed || !is_wanted(&operation) {
@@ -117,50 +116,43 @@ impl LoggedWrite {
 
 /// The store's identity, with its checksum, if `batch` writes it.
 pub(super) fn identity_in(batch: &[u8]) -> Option<&[u8]> {
-    operations(batch)?
-        .iter()
-        .find_map(|operation| match operation.change {
-            Change::Put { value }
-                if operation.family == Family::Replicas && operation.key == keys::IDENTITY =>
-            {
-                Some(value)
-            }
-            _ => None,
-        })
+    for operation in operations(batch)? {
+        let is_identity = operation.family == Family::Replicas && operation.key == keys::IDENTITY;
+        if is_identity && let Change::Put { value } = operation.change {
+            return Some(value);
+        }
+    }
+    None
 }
 
-/// Returns `None` if `batch` makes no sense.
+/// Decodes the operations of a batch; `None` if it is malformed.
 fn operations(mut batch: &[u8]) -> Option<Vec<Operation<'_>>> {
     let _sequence = batch.try_get_u64_le().ok()?;
     let count = batch.try_get_u32_le().ok()?;
     (0..count).map(|_| take_operation(&mut batch)).collect()
 }
 
-fn take_operation<'a>(rest: &mut &'a [u8]) -> Option<Operation<'a>> {
-    let tag = rest.try_get_u8().ok()?;
-    let mut family = Family::Replicas;
-    if [
-        FAMILY_PUT,
-        FAMILY_DELETE,
-        FAMILY_SINGLE_DELETE,
-        FAMILY_DELETE_RANGE,
-    ]
-    .contains(&tag)
-    {
-        // RocksDB names no family for its default one, and the store has only one other.
-        take_varint(rest)?;
-        family = Family::Entries;
-    }
+/// Takes one operation from the front of `input`; `None` if it is malformed or of an unknown kind.
+fn take_operation<'a>(input: &mut &'a [u8]) -> Option<Operation<'a>> {
+    let tag = input.try_get_u8().ok()?;
+    let family = match tag {
+        FAMILY_PUT | FAMILY_DELETE | FAMILY_SINGLE_DELETE | FAMILY_DELETE_RANGE => {
+            // RocksDB names no family for its default one, and the store has only one other.
+            let _family_id = take_varint(input)?;
+            Family::Entries
+        }
+        _ => Family::Replicas,
+    };
 
-    let key = take_bytes(rest)?;
+    let key = take_bytes(input)?;
     let change = match tag {
         PUT | FAMILY_PUT => Change::Put {
-            value: take_bytes(rest)?,
+            value: take_bytes(input)?,
         },
         DELETE | FAMILY_DELETE => Change::Delete,
         SINGLE_DELETE | FAMILY_SINGLE_DELETE => Change::SingleDelete,
         DELETE_RANGE | FAMILY_DELETE_RANGE => Change::DeleteUpTo {
-            end: take_bytes(rest)?,
+            end: take_bytes(input)?,
         },
         _ => return None,
     };
@@ -171,11 +163,11 @@ fn take_operation<'a>(rest: &mut &'a [u8]) -> Option<Operation<'a>> {
     })
 }
 
-fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let len = take_varint(rest)?;
-    rest.split_off(..len)
+fn take_bytes<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = take_varint(input)?;
+    input.split_off(..len)
 }
 
-fn take_varint(rest: &mut &[u8]) -> Option<usize> {
-    prost::decode_length_delimiter(rest).ok()
+fn take_varint(input: &mut &[u8]) -> Option<usize> {
+    prost::decode_length_delimiter(input).ok()
 }

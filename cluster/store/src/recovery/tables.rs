@@ -4,17 +4,18 @@ use std::path::Path;
 
 use rocksdb::{ColumnFamily, DB, Options};
 
-use super::Unreadable;
+use super::UnreadablePolicy;
 use crate::mark::{Mark, StoreId};
 use crate::open::{open_error, shows_damage};
-use crate::{Error, Sizes, entries, families, keys, replicas};
+use crate::options::families;
+use crate::{Error, Sizes, entries_family, keys, replicas_family};
 
 /// RocksDB replays the logs that it finds in its directory for them, and cannot be told to leave
 /// them alone. So it is shown a directory that always exists and has none. If it finds one all the
 /// same, it refuses to open.
 const DIRECTORY_WITHOUT_LOGS: &str = "/dev";
 
-/// What the manifest and the tables say.
+/// What RocksDB's manifest and tables say about a store, without its write-ahead log.
 pub(crate) struct Tables {
     pub(super) replicas: LastWrite,
     pub(super) entries: LastWrite,
@@ -30,7 +31,7 @@ pub(crate) struct Tables {
 pub(super) enum LastWrite {
     None,
     Known(Mark),
-    /// Its mark lies in a damaged part of a table.
+    /// The family's mark lies in a damaged part of a table.
     Unknown,
 }
 
@@ -57,7 +58,7 @@ impl Tables {
         store: &Path,
         directory: &Path,
         mut options: Options,
-        unreadable: Unreadable,
+        unreadable: UnreadablePolicy,
     ) -> Result<Self, Error> {
         options.set_wal_dir(DIRECTORY_WITHOUT_LOGS);
         let fails_if_log_exists = true;
@@ -75,7 +76,7 @@ impl Tables {
         Ok(Self {
             replicas: LastWrite::of_replicas(&db, unreadable)?,
             entries: LastWrite::of_entries(&db, unreadable)?,
-            identity: read_twice(&db, replicas(&db), &keys::IDENTITY)
+            identity: read_twice(&db, replicas_family(&db), &keys::IDENTITY)
                 .map_err(|error| open_error(store, &error)),
             first_live_log: first_live_log.expect("RocksDB has this property"),
         })
@@ -93,24 +94,30 @@ impl Tables {
 }
 
 impl LastWrite {
-    pub(super) fn of_replicas(db: &DB, unreadable: Unreadable) -> Result<Self, Error> {
-        Self::read(db, replicas(db), &keys::MARK, unreadable)
+    pub(super) fn of_replicas(db: &DB, unreadable: UnreadablePolicy) -> Result<Self, Error> {
+        Self::read(db, replicas_family(db), &keys::MARK, unreadable)
     }
 
-    pub(super) fn of_entries(db: &DB, unreadable: Unreadable) -> Result<Self, Error> {
-        Self::read(db, entries(db), &keys::copy(&keys::MARK), unreadable)
+    pub(super) fn of_entries(db: &DB, unreadable: UnreadablePolicy) -> Result<Self, Error> {
+        Self::read(
+            db,
+            entries_family(db),
+            &keys::second_copy(&keys::MARK),
+            unreadable,
+        )
     }
 
+    /// Reads the mark that `family` has under `key`.
     fn read(
         db: &DB,
         family: &ColumnFamily,
         key: &[u8],
-        unreadable: Unreadable,
+        unreadable: UnreadablePolicy,
     ) -> Result<Self, Error> {
         match read_twice(db, family, key) {
             Ok(None) => Ok(Self::None),
             Ok(Some(value)) => Ok(Mark::decode(&value).map_or(Self::Unknown, Self::Known)),
-            Err(error) if shows_damage(&error) || unreadable == Unreadable::IsDamaged => {
+            Err(error) if shows_damage(&error) || unreadable == UnreadablePolicy::TreatAsDamage => {
                 Ok(Self::Unknown)
             }
             Err(error) => Err(Error::Io(error.to_string())),
@@ -146,7 +153,7 @@ impl Flushed {
     }
 }
 
-/// Only a read that fails twice shows damage.
+/// Reads a value, and tries once more after an error: only a read that fails twice shows damage.
 fn read_twice(
     db: &DB,
     family: &ColumnFamily,

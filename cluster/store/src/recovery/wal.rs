@@ -13,19 +13,20 @@ use std::path::{Path, PathBuf};
 
 use bytes::Buf as _;
 
-use super::Unreadable;
+use super::UnreadablePolicy;
 use crate::Error;
 use crate::framing::{self, HEADER_LEN};
-use crate::open::unusable;
+use crate::open::unusable_error;
 
 pub(crate) const SUFFIX: &str = ".log";
 
-/// The kinds of records.
+/// The kind of a record that holds a whole batch.
 const WHOLE: u8 = 1;
+/// The kinds of the records that hold the fragments of a batch: this one, `MIDDLE` and `LAST`.
 const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
-/// Its data begin with `number:u64 len:u64` of the file before this one.
+/// The kind of a record whose data begins with `number:u64 len:u64` of the file before this one.
 const PREDECESSOR: u8 = 130;
 
 /// All that can be read from the live files of the write-ahead log.
@@ -41,13 +42,14 @@ pub(super) struct Wal {
     pub(super) exists: bool,
 }
 
-/// A place in the write-ahead log. Earlier places are less.
+/// A position in the write-ahead log. Earlier positions compare as less.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
     file: u64,
     offset: usize,
 }
 
+/// A batch of the write-ahead log, put together from its fragments.
 pub(super) struct WalBatch {
     pub(super) start: Position,
     pub(super) bytes: Vec<u8>,
@@ -58,10 +60,10 @@ pub(super) struct WalBatch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Condition {
     Intact,
-    /// It is intact, but was found by a search behind damage. So it could be a part of a client's
-    /// message, unless it has the store's id.
+    /// The checksum is right, but a search behind damage has found the record. So it could be a
+    /// part of a client's message, unless it has the store's id.
     Searched,
-    /// Its checksum is wrong.
+    /// The checksum is wrong.
     Damaged,
 }
 
@@ -85,16 +87,16 @@ impl Wal {
     pub(super) fn read(
         directory: &Path,
         first_live: u64,
-        unreadable: Unreadable,
+        unreadable: UnreadablePolicy,
     ) -> Result<Self, Error> {
-        let files = list(directory).map_err(|error| unusable(directory, &error))?;
+        let files = list(directory).map_err(|error| unusable_error(directory, &error))?;
         let mut wal = Self {
             exists: !files.is_empty(),
             ..Self::default()
         };
         let mut previous = None;
         for (&number, path) in files.range(first_live..) {
-            let file = unreadable.read(path)?;
+            let file = unreadable.read_file(path)?;
             if let Some(expected) = predecessor_of(&file)
                 && expected.number >= first_live
                 && previous != Some(expected)
@@ -117,10 +119,11 @@ impl Wal {
         Ok(wal)
     }
 
+    /// Adds the batches of the log file with this number and content, and notes where it is broken.
     fn read_file(&mut self, number: u64, file: &[u8]) {
         let mut end = 0;
         // The batch whose last fragment is still to come.
-        let mut begun: Option<WalBatch> = None;
+        let mut open_batch: Option<WalBatch> = None;
         // The records up to this offset lie behind damage in their block.
         let mut searched_end = 0;
 
@@ -143,40 +146,49 @@ impl Wal {
                 Condition::Intact
             };
             let is_expected = match fragment.kind {
-                WHOLE | FIRST => begun.is_none(),
-                MIDDLE | LAST => begun.is_some(),
+                WHOLE | FIRST => open_batch.is_none(),
+                MIDDLE | LAST => open_batch.is_some(),
                 PREDECESSOR => start == 0,
                 _ => false,
             };
             if !fragment.is_intact || !is_expected {
-                self.note_break(begun.as_ref().map_or(here, |batch| batch.start));
+                self.note_break(open_batch.as_ref().map_or(here, |batch| batch.start));
             }
 
-            begun = match fragment.kind {
+            open_batch = match fragment.kind {
                 WHOLE | FIRST => Some(WalBatch {
                     start: here,
                     bytes: Vec::new(),
                     condition,
                 }),
-                MIDDLE | LAST => begun,
+                MIDDLE | LAST => open_batch,
                 _ => None,
             };
-            if let Some(batch) = &mut begun {
+            if let Some(batch) = &mut open_batch {
                 batch.bytes.extend_from_slice(fragment.data);
                 batch.condition = batch.condition.max(condition);
             }
             if matches!(fragment.kind, WHOLE | LAST)
-                && let Some(batch) = begun.take()
+                && let Some(batch) = open_batch.take()
             {
                 self.batches.push(batch);
             }
         }
 
-        if let Some(batch) = begun {
+        if let Some(batch) = open_batch {
             self.note_break(batch.start);
         }
     }
 
+    /// The bytes of the batches that can be fully trusted, in the order in which they were written.
+    pub(super) fn intact_batches(&self) -> impl DoubleEndedIterator<Item = &[u8]> {
+        self.batches
+            .iter()
+            .filter(|batch| batch.condition == Condition::Intact)
+            .map(|batch| batch.bytes.as_slice())
+    }
+
+    /// Records that something is damaged or missing at `position`. Only the first break is kept.
     fn note_break(&mut self, position: Position) {
         self.first_break.get_or_insert(position);
     }
@@ -209,11 +221,9 @@ fn list(directory: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     let mut files = BTreeMap::new();
     for file in fs::read_dir(directory)? {
         let file = file?;
-        if let Some(Ok(number)) = file
-            .file_name()
-            .to_string_lossy()
-            .strip_suffix(SUFFIX)
-            .map(str::parse)
+        let name = file.file_name().to_string_lossy().into_owned();
+        if let Some(stem) = name.strip_suffix(SUFFIX)
+            && let Ok(number) = stem.parse()
         {
             files.insert(number, file.path());
         }
@@ -221,6 +231,7 @@ fn list(directory: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     Ok(files)
 }
 
+/// What a log file's first record says about the file before it; `None` if it has no such record.
 fn predecessor_of(file: &[u8]) -> Option<Predecessor> {
     let mut record = framing::intact_record(file, 0).filter(|record| record.kind == PREDECESSOR)?;
     let number = record.data.try_get_u64_le().ok()?;

@@ -10,13 +10,13 @@ use std::fs;
 use std::ops::Range;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::Directory;
 use crate::journal::RING;
-use crate::lock;
 
 pub(super) const PAGE: usize = 4 << 10;
 const SECTOR: usize = 512;
@@ -99,8 +99,8 @@ pub(super) struct Attached(pub(super) Arc<Mutex<Device>>);
 
 impl Drop for Attached {
     fn drop(&mut self) {
-        let directory = lock(&self.0).directory.clone();
-        lock(&DEVICES).remove(&directory);
+        let directory = self.0.lock().directory.clone();
+        DEVICES.lock().remove(&directory);
     }
 }
 
@@ -162,7 +162,8 @@ impl Device {
             image: None,
         };
         Attached(
-            lock(&DEVICES)
+            DEVICES
+                .lock()
                 .entry(directory)
                 .insert_entry(Arc::new(Mutex::new(device)))
                 .get()
@@ -320,21 +321,21 @@ fn call(
     unsafe extern "C" {
         safe fn __errno_location() -> *mut c_int;
     }
-    let is_watched = !lock(&DEVICES).is_empty();
+    let is_watched = !DEVICES.lock().is_empty();
     let path = is_watched
         .then(|| fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok())
         .flatten();
     let found = path.as_deref().and_then(|path| {
         let on = |directory| {
             Some((
-                lock(&DEVICES).get(directory)?.clone(),
+                DEVICES.lock().get(directory)?.clone(),
                 path.strip_prefix(directory).ok()?.to_str()?,
             ))
         };
         path.ancestors().find_map(on)
     });
     let result = match found {
-        Some((device, name)) => act(Some((&mut lock(&device), name))),
+        Some((device, name)) => act(Some((&mut device.lock(), name))),
         None => act(None),
     };
     result.map(usize::cast_signed).unwrap_or_else(|error| {

@@ -50,8 +50,8 @@ impl Recorder {
 impl Persisted for Wrapped<Recorder> {
     /// `number` is 0 unless the request has asked for a sync.
     fn persisted(&self, group: GroupId, number: u64) {
-        if number > 0 && lock(&self.0.device).image.is_none() {
-            lock(&self.0.reported).insert(group, number);
+        if number > 0 && self.0.device.lock().image.is_none() {
+            self.0.reported.lock().insert(group, number);
         }
         self.0.count.fetch_add(1, Ordering::Relaxed);
     }
@@ -63,7 +63,7 @@ impl Wrapper for Recorder {
     }
 
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
-        lock(&self.written).push(writes.to_vec());
+        self.written.lock().push(writes.to_vec());
         self.store.write(writes, sync)
     }
 }
@@ -253,17 +253,17 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
         let earlier = killed_on.take();
         let attached = Device::attach(
             &directory,
-            earlier.as_deref().map(lock).as_deref(),
+            earlier.as_deref().map(Mutex::lock).as_deref(),
             when,
             bug,
             Random(seed << 8),
         );
         let fail = |problem: String| format!("seed {seed}, round {round}, {when:?}: {problem}");
         match directory.open_with(SIZES) {
-            Ok(store) if lock(&attached.0).image.is_none() => {
+            Ok(store) if attached.0.lock().image.is_none() => {
                 // A copy is compared, because the device may fail to read. The lock keeps RocksDB's
                 // threads from writing.
-                let copy = (lock(&attached.0), killed(&directory)).1;
+                let copy = (attached.0.lock(), killed(&directory)).1;
                 let recovered = copy
                     .open_with(SIZES)
                     .map_err(|error| fail(error.to_string()))?;
@@ -280,17 +280,17 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
                 };
                 let recorder = Arc::new(Wrapped(recorder));
                 exercise(recorder.clone(), &model, &mut random).map_err(fail)?;
-                lock(&attached.0).crash();
-                written = lock(&recorder.0.written).clone();
-                reported = lock(&recorder.0.reported).clone();
+                attached.0.lock().crash();
+                written = recorder.0.written.lock().clone();
+                reported = recorder.0.reported.lock().clone();
             }
             Err(error) if error.is_damage() || matches!(fault, Fault::PowerCut | Fault::Kill) => {
                 return Err(fail(error.to_string()));
             }
             // The fault has met the recovery.
-            Ok(_) | Err(_) => lock(&attached.0).crash(),
+            Ok(_) | Err(_) => attached.0.lock().crash(),
         }
-        directory = lock(&attached.0).image.take().expect("it has crashed");
+        directory = attached.0.lock().image.take().expect("it has crashed");
         // What a killed process has not synced can still be lost in a power cut.
         killed_on = (fault != Fault::PowerCut).then(|| attached.0.clone());
     }

@@ -213,7 +213,7 @@ fn recover(
             store
                 .disk
                 .db
-                .compact_range_cf(store.entries(), None::<&[u8]>, None::<&[u8]>);
+                .compact_range_cf(store.entries_family(), None::<&[u8]>, None::<&[u8]>);
             assert_eq!(store.last_index(GROUP, 1), Ok(None), "{case}");
             return Outcome::Whole;
         }
@@ -241,7 +241,7 @@ fn recover(
 fn no_lost_or_zeroed_page_costs_a_synced_write_unnoticed_or_any_write_beside_it() {
     let directory = Directory::new();
     let attached = Device::attach(&directory, None, (Fault::Kill, usize::MAX), None, Random(0));
-    let remember = || lock(&attached.0).remember_pages();
+    let remember = || attached.0.lock().remember_pages();
     let mut history = History::in_directory(directory);
     for number in 1..=40 {
         history.write(
@@ -260,7 +260,7 @@ fn no_lost_or_zeroed_page_costs_a_synced_write_unnoticed_or_any_write_beside_it(
                 .store
                 .disk
                 .db
-                .flush_cf(history.store.replicas())
+                .flush_cf(history.store.replicas_family())
                 .expect("a flush"),
             _ => {}
         }
@@ -271,7 +271,7 @@ fn no_lost_or_zeroed_page_costs_a_synced_write_unnoticed_or_any_write_beside_it(
         remember();
     }
 
-    let harms = lock(&attached.0).harms();
+    let harms = attached.0.lock().harms();
     let mut outcomes = BTreeMap::new();
     for Harm {
         name,
@@ -351,9 +351,9 @@ fn a_gap_that_rocksdb_passes_over_is_filled_from_the_ring_or_is_damage() {
     let (history, image) = with_hole_that_rocksdb_passes_over();
     let lost = history.last() - 1;
     let unchecked = DB::open_cf_descriptors_read_only(
-        &database_options(false, true),
+        &options::for_writing(false),
         &image.0,
-        families(SIZES),
+        options::families(SIZES),
         false,
     );
     let unchecked = RocksStore::new(&image.0, unchecked.expect("RocksDB notices nothing"), SIZES);
@@ -385,7 +385,7 @@ fn a_start_that_fills_a_gap_can_lose_power_at_any_point() {
             Random(calls as u64),
         );
         drop(directory.open_with(SIZES).expect("the ring fills the gap"));
-        let Some(image) = lock(&attached.0).image.take() else {
+        let Some(image) = attached.0.lock().image.take() else {
             assert!(calls > 10, "a start makes more calls than that");
             break;
         };

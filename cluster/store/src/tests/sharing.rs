@@ -19,7 +19,7 @@ fn records(store: &RocksStore) -> [usize; 2] {
         store
             .disk
             .db
-            .iterator_cf(store.entries(), rocksdb::IteratorMode::Start)
+            .iterator_cf(store.entries_family(), rocksdb::IteratorMode::Start)
             .flatten()
     };
     [keys::BODY_KEY_LEN, keys::BODY_KEY_LEN + keys::ENTRY_KEY_LEN]
@@ -87,11 +87,15 @@ fn a_body_is_written_once_and_goes_with_its_last_holder_after_a_restart() -> Res
         store
             .disk
             .db
-            .compact_range_cf(store.entries(), None::<&[u8]>, None::<&[u8]>);
+            .compact_range_cf(store.entries_family(), None::<&[u8]>, None::<&[u8]>);
         assert_eq!(
             (
                 records(&store),
-                store.disk.places().from(std::ops::Bound::Unbounded).count()
+                store
+                    .disk
+                    .blob_index()
+                    .records_from(std::ops::Bound::Unbounded)
+                    .count()
             ),
             ([0, 0], 0)
         );
@@ -200,13 +204,13 @@ fn an_entry_that_is_replaced_during_every_read_is_not_corrupt() -> Result<(), Er
     let store = directory.open()?;
     let filler = AtomicU32::new(1);
     store.write(&[hold(1, &[0])], false)?;
-    let read = store.twice(|mode| {
-        let stripped = store.read_stripped((1, 1, 1), mode)?.expect("it is stored");
+    let read = store.read_confirming_damage(|mode| {
+        let stripped = store.read_stripped(1, 1, 1, mode)?.expect("it is stored");
         store.write(
             &[hold(1, &[filler.fetch_add(1, Ordering::Relaxed) as u8])],
             false,
         )?;
-        join(1, stripped, |key| store.read_body(key, mode)).map(Some)
+        join_bodies(1, stripped, |key| store.read_body(key, mode)).map(Some)
     });
     assert!(read?.is_some());
     Ok(())

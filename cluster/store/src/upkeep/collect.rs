@@ -2,8 +2,9 @@
 //! file.
 //!
 //! Invariants:
-//! - A file is deleted only after RocksDB's own log has synced that nothing lies there. It then
-//!   needs no journal of it.
+//! - A file is deleted only after RocksDB's write-ahead log has synced that no record lies there.
+//!   Recovery then needs none of the file's journals either.
+//! - A copy is synced before RocksDB gets its location.
 //! - A step begins only if the disk has room for it, and what has failed is not tried again until
 //!   something has changed.
 
@@ -15,21 +16,26 @@ use std::os::unix::fs::MetadataExt as _;
 
 use warren_cluster::metrics::METRICS;
 
+use super::Activity;
+use crate::blob_index::{BlobKey, FileUsage};
 use crate::disk::{Disk, RECORDS_PER_LOCK};
-use crate::files::{Appender, Place};
-use crate::places::{Key, Usage};
+use crate::files::{Appender, BlobLocation};
+use crate::journal::Journal;
 use crate::{Error, WORKING_BYTES, keys};
 
-/// A file is copied if one part in this many is garbage. So the files take at most 5/4 of their
-/// records' size.
-const GARBAGE_PART: u64 = 5;
-/// The same for a busy store with room to spare, where more of the file may go soon.
-const BUSY_GARBAGE_PART: u64 = 2;
+/// In a quiet store, a file is copied if one part in this many is garbage. So the files take at
+/// most 5/4 of their records' size.
+const QUIET_GARBAGE_DIVISOR: u64 = 5;
+/// In a busy store with room to spare, a file is copied only if one part in this many is garbage,
+/// because more of it may be removed soon.
+const BUSY_GARBAGE_DIVISOR: u64 = 2;
 /// There is room to spare if the free space is at least the files' size divided by this.
-const SPARE_PART: u64 = 4;
-/// Garbage counts from an eighth of a file's length in a quiet store, and from eight files in a
-/// busy one. A file that is shorter than that eighth is merged with the others.
-const FILE_FACTOR: u64 = 8;
+const SPARE_ROOM_DIVISOR: u64 = 4;
+/// A busy store copies nothing until its sparse files have this many files' worth of garbage.
+const BUSY_GARBAGE_FILES_MIN: u64 = 8;
+/// A full file's length divided by this is the least garbage for which a quiet store copies. A file
+/// that is shorter than that is merged with the others.
+const SMALL_FILE_DIVISOR: u64 = 8;
 
 /// How near the garbage in the blob files brings the disk alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,14 +44,71 @@ pub(super) enum Pressure {
     /// The garbage is more than half of what is left above the alarm's limit, so a busy store
     /// collects as a quiet one does.
     High,
-    /// Besides, less is left than twice [`WORKING_BYTES`], which a fast disk writes before the next
-    /// measurement has an effect. Busy groups wait for as long as there is something to collect.
+    /// The pressure is high, and less is left than twice [`WORKING_BYTES`], which a fast disk
+    /// writes before the next measurement has an effect. Busy groups wait for as long as there is
+    /// something to collect.
     Urgent,
 }
 
+/// The garbage collector of the blob files: what it remembers between steps.
+#[derive(Default)]
+pub(super) struct Collector {
+    /// The files whose copy has failed, by their numbers.
+    failed_copies: BTreeMap<u32, FailedCopy>,
+}
+
+/// The circumstances in which the copy of a file has failed. It is tried again when they change.
+struct FailedCopy {
+    /// The live bytes of the file.
+    live_bytes: u64,
+    /// The free space on the disk.
+    free_bytes: u64,
+}
+
+/// What a step of the [`Collector`] has done, besides deleting the empty files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StepOutcome {
+    NothingToCopy,
+    /// Files were copied, or that has failed. Further files may be due.
+    CopyAttempted,
+}
+
+/// A blob file to which nothing is appended any more, and which can therefore be copied.
+struct CompleteFile {
+    number: u32,
+    /// The length of the file; at least 1, and at least `live_bytes`.
+    len: u64,
+    live_bytes: u64,
+    has_corrections: bool,
+}
+
+/// A new blob file with copies of records.
+struct CopiedRecords {
+    /// The location of each copy, in the order of the originals.
+    locations: Vec<BlobLocation>,
+    file_len: u64,
+}
+
+/// Why records cannot be copied into a new file.
+struct CopyError {
+    /// The file that cannot be read; `None` if the new one cannot be written.
+    unreadable_file: Option<u32>,
+    error: io::Error,
+}
+
+impl CopyError {
+    fn writing(error: io::Error) -> Self {
+        Self {
+            unreadable_file: None,
+            error,
+        }
+    }
+}
+
 impl Pressure {
-    pub(super) fn of(disk: &Disk, above_alarm_bytes: u64) -> Self {
-        let garbage_bytes = garbage_bytes(&disk.places().files);
+    /// The present pressure, with `above_alarm_bytes` of free space above the disk alarm's limit.
+    pub(super) fn measure(disk: &Disk, above_alarm_bytes: u64) -> Self {
+        let garbage_bytes = garbage_bytes(disk.blob_index().files());
         Self::with_garbage(garbage_bytes, disk.file_len, above_alarm_bytes)
     }
 
@@ -61,223 +124,328 @@ impl Pressure {
     }
 }
 
-/// What the upkeep thread remembers between steps.
-#[derive(Default)]
-pub(super) struct Collector {
-    /// For each file whose copy has failed: its live bytes, and the free space at that time.
-    failed: BTreeMap<u32, (u64, u64)>,
+impl CompleteFile {
+    /// Describes the file with this number; `None` if the writer still appends to it.
+    fn new(number: u32, usage: &FileUsage) -> Option<Self> {
+        Some(Self {
+            number,
+            // Damage can leave a file shorter than its records.
+            len: usage.final_len?.max(usage.live_bytes).max(1),
+            live_bytes: usage.live_bytes,
+            has_corrections: usage.has_corrections,
+        })
+    }
+
+    fn garbage_bytes(&self) -> u64 {
+        self.len - self.live_bytes
+    }
+
+    /// Whether at least one part in `garbage_divisor` of the file is garbage.
+    fn is_sparse(&self, garbage_divisor: u64) -> bool {
+        self.garbage_bytes() * garbage_divisor >= self.len
+    }
+
+    /// The part of the file that is live, in units of 1/65,536.
+    fn live_fraction(&self) -> u64 {
+        (self.live_bytes << 16) / self.len
+    }
 }
 
-/// The size of all records in blob files.
+/// The size of all live records in blob files.
 pub(super) fn live_bytes(disk: &Disk) -> u64 {
-    disk.places().files.values().map(|usage| usage.live).sum()
+    disk.blob_index()
+        .files()
+        .values()
+        .map(|usage| usage.live_bytes)
+        .sum()
 }
 
 /// The space in complete files that no record needs.
-fn garbage_bytes(files: &BTreeMap<u32, Usage>) -> u64 {
+fn garbage_bytes(files: &BTreeMap<u32, FileUsage>) -> u64 {
     files
         .values()
-        .filter_map(|usage| usage.len?.checked_sub(usage.live))
+        .filter_map(|usage| usage.final_len?.checked_sub(usage.live_bytes))
         .sum()
 }
 
 impl Collector {
-    /// Deletes the empty files, and copies records of about one file's length. Returns whether it
-    /// has tried to copy any.
+    /// Deletes the empty files, and copies live records of about one file's length into a new file.
+    /// The next step deletes the files that this has emptied.
+    ///
+    /// # Errors
+    /// Only if the store has failed. A failed copy is logged, and changes nothing.
     pub(super) fn step(
         &mut self,
         disk: &Disk,
-        is_quiet: bool,
+        activity: Activity,
         pressure: Pressure,
-    ) -> Result<bool, Error> {
-        delete_empty_files(disk, is_quiet)?;
-        let files = disk.places().files.clone();
+    ) -> Result<StepOutcome, Error> {
+        delete_empty_files(disk, activity)?;
+
+        let files = disk.blob_index().files().clone();
         METRICS
             .garbage_bytes
             .set(garbage_bytes(&files).cast_signed());
-        let free = warren_host::resources::free_bytes(&disk.files.directory).unwrap_or(u64::MAX);
-        self.failed.retain(|file, (live, free_then)| {
-            files.get(file).is_some_and(|usage| usage.live == *live)
-                && free < free_then.saturating_add(disk.file_len)
+        let free_bytes =
+            warren_host::resources::free_bytes(&disk.files.directory).unwrap_or(u64::MAX);
+
+        // A failed copy is tried again once its file has changed, or there is much more room.
+        self.failed_copies.retain(|file, failure| {
+            let is_unchanged = files
+                .get(file)
+                .is_some_and(|usage| usage.live_bytes == failure.live_bytes);
+            let has_more_room = free_bytes >= failure.free_bytes.saturating_add(disk.file_len);
+            is_unchanged && !has_more_room
         });
-        let may_copy = |file| {
-            // A store that was set aside may share the file. Its copy would then free nothing.
-            !self.failed.contains_key(&file)
-                && fs::metadata(disk.files.path(file)).is_ok_and(|file| file.nlink() == 1)
+
+        let collect_as = if pressure == Pressure::None {
+            activity
+        } else {
+            Activity::Quiet
         };
-        let chosen = choose(
-            &files,
-            disk.file_len,
-            free,
-            is_quiet || pressure != Pressure::None,
-            may_copy,
-        );
-        if chosen.is_empty() {
-            return Ok(false);
+        let chosen_files = choose_files(&files, disk.file_len, free_bytes, collect_as, |file| {
+            !self.failed_copies.contains_key(&file) && is_only_link(disk, file)
+        });
+        if chosen_files.is_empty() {
+            return Ok(StepOutcome::NothingToCopy);
         }
-        let records = records_in(disk, &chosen);
-        let number = disk.between_commits(|journal| Ok(journal.take_odd_number()))?;
-        match copy(disk, number, &records) {
-            Ok((places, len)) => disk.commit(false, |commit| {
-                records
-                    .into_iter()
-                    .zip(places)
-                    .for_each(|((from, key), to)| commit.relocate(key, from, to));
-                disk.places().complete(number, len);
-                METRICS.copied_bytes.inc_by(len);
-                Ok(())
-            })?,
-            Err((unreadable, error)) => {
-                tracing::warn!(%error, "the log's upkeep cannot copy a file, and leaves it as it is");
-                let failed = chosen
-                    .into_iter()
-                    .filter(|file| unreadable.is_none_or(|unreadable| unreadable == *file));
-                self.failed
-                    .extend(failed.map(|file| (file, (files[&file].live, free))));
+
+        let records = records_in(disk, &chosen_files);
+        let new_file = disk.between_commits(|journal| Ok(journal.take_odd_number()))?;
+        match copy_records(disk, new_file, &records) {
+            Ok(copies) => commit_copies(disk, new_file, records, copies)?,
+            Err(CopyError {
+                unreadable_file,
+                error,
+            }) => {
+                tracing::warn!(
+                    %error,
+                    "the log's upkeep cannot copy a file, and leaves it as it is"
+                );
+                let failed_files = match unreadable_file {
+                    Some(file) => BTreeSet::from([file]),
+                    None => chosen_files,
+                };
+                for file in failed_files {
+                    let live_bytes = files[&file].live_bytes;
+                    self.failed_copies.insert(
+                        file,
+                        FailedCopy {
+                            live_bytes,
+                            free_bytes,
+                        },
+                    );
+                }
                 // If this fails too, the next start deletes the file.
-                let _ = fs::remove_file(disk.files.path(number));
+                let _ = fs::remove_file(disk.files.path(new_file));
             }
         }
-        Ok(true)
+        Ok(StepOutcome::CopyAttempted)
     }
 }
 
-fn delete_empty_files(disk: &Disk, is_quiet: bool) -> Result<(), Error> {
-    let empty = disk.between_commits(|journal| {
-        let (open, len) = journal.position();
-        let Usage {
-            live,
-            has_corrections,
-            ..
-        } = disk.places().files.get(&open).copied().unwrap_or_default();
-        if has_corrections
-            || is_quiet && len - live >= (len / GARBAGE_PART).max(disk.file_len / FILE_FACTOR)
-        {
-            disk.end_file(journal);
+/// Whether a blob file has no other hard link. A store that was set aside may share the file, whose
+/// copy would then free nothing.
+fn is_only_link(disk: &Disk, file: u32) -> bool {
+    fs::metadata(disk.files.path(file)).is_ok_and(|metadata| metadata.nlink() == 1)
+}
+
+/// Deletes the complete files that have no live record. Before that, it completes the writer's file
+/// if that should be collected too.
+fn delete_empty_files(disk: &Disk, activity: Activity) -> Result<(), Error> {
+    let empty_files = disk.between_commits(|journal| {
+        if should_collect_active_file(disk, journal, activity) {
+            disk.rotate_blob_file(journal);
         }
-        let mut places = disk.places();
-        places.has_empty_file = false;
-        Ok(Vec::from_iter(places.files.extract_if(.., |_, usage| {
-            usage.live == 0 && usage.len.is_some()
-        })))
+        let empty_files = disk.blob_index().take_deletable_files();
+        assert!(
+            !empty_files.contains(&journal.active_file()),
+            "the writer's file is not deleted"
+        );
+        Ok(empty_files)
     })?;
-    if !empty.is_empty() {
-        disk.sync_log()?;
+    if empty_files.is_empty() {
+        return Ok(());
     }
-    for (file, _) in empty {
+
+    // Otherwise a crash could undo the removals, and bring back locations in the deleted files.
+    disk.sync_wal()?;
+    for file in empty_files {
         if let Err(error) = disk.files.delete(file) {
-            tracing::warn!(path = %disk.files.path(file).display(), %error, "an empty file stays until the next start");
+            tracing::warn!(
+                path = %disk.files.path(file).display(),
+                %error,
+                "an empty file stays until the next start"
+            );
         }
     }
     Ok(())
 }
 
-/// The files that the next step copies, with `free` bytes on the disk.
-fn choose(
-    files: &BTreeMap<u32, Usage>,
+/// Whether the file that the writer appends to has a corrected record, or much garbage in a quiet
+/// store, where it would take long to fill.
+fn should_collect_active_file(disk: &Disk, journal: &Journal, activity: Activity) -> bool {
+    let usage = disk
+        .blob_index()
+        .files()
+        .get(&journal.active_file())
+        .copied()
+        .unwrap_or_default();
+    if usage.has_corrections {
+        return true;
+    }
+    if activity == Activity::Busy {
+        return false;
+    }
+
+    let len = journal.active_file_len();
+    assert!(
+        usage.live_bytes <= len,
+        "between commits, the writer's file has all its records"
+    );
+    let garbage_min = (len / QUIET_GARBAGE_DIVISOR).max(disk.file_len / SMALL_FILE_DIVISOR);
+    len - usage.live_bytes >= garbage_min
+}
+
+/// Chooses the files that the next step copies: the emptiest of those that are due, and small ones
+/// along with them, with live records of about `file_len` bytes together.
+fn choose_files(
+    files: &BTreeMap<u32, FileUsage>,
     file_len: u64,
-    free: u64,
-    is_quiet: bool,
+    free_bytes: u64,
+    activity: Activity,
     may_copy: impl Fn(u32) -> bool,
 ) -> BTreeSet<u32> {
-    let complete = || {
-        files
-            .iter()
-            .filter_map(|(file, usage)| Some((*file, *usage, usage.len?.max(usage.live).max(1))))
-    };
-    let is_thorough = is_quiet || free < complete().map(|(.., len)| len).sum::<u64>() / SPARE_PART;
-    let (part, garbage_min) = if is_thorough {
-        (GARBAGE_PART, file_len / FILE_FACTOR)
-    } else {
-        (BUSY_GARBAGE_PART, file_len * FILE_FACTOR)
-    };
-    let is_sparse = |usage: &Usage, len: u64| (len - usage.live) * part >= len;
-    let garbage: u64 = complete()
-        .filter(|(_, usage, len)| is_sparse(usage, *len))
-        .map(|(_, usage, len)| len - usage.live)
-        .sum();
-    let is_due = |usage: &Usage, len| {
-        usage.has_corrections || garbage >= garbage_min && is_sparse(usage, len)
-    };
-    let mut candidates: Vec<_> = complete()
-        .filter(|(_, usage, len)| is_due(usage, *len) || *len < file_len / FILE_FACTOR)
+    let mut candidates: Vec<_> = files
+        .iter()
+        .filter_map(|(number, usage)| CompleteFile::new(*number, usage))
         .collect();
-    candidates.sort_unstable_by_key(|(file, usage, len)| {
-        (!is_due(usage, *len), (usage.live << 16) / len, *file)
-    });
+
+    let total_len: u64 = candidates.iter().map(|file| file.len).sum();
+    let is_room_scarce = free_bytes < total_len / SPARE_ROOM_DIVISOR;
+    let small_file_len = file_len / SMALL_FILE_DIVISOR;
+    let (garbage_divisor, garbage_min) = if activity == Activity::Quiet || is_room_scarce {
+        (QUIET_GARBAGE_DIVISOR, small_file_len)
+    } else {
+        (BUSY_GARBAGE_DIVISOR, file_len * BUSY_GARBAGE_FILES_MIN)
+    };
+
+    let sparse_files = candidates
+        .iter()
+        .filter(|file| file.is_sparse(garbage_divisor));
+    let has_enough_garbage =
+        sparse_files.map(CompleteFile::garbage_bytes).sum::<u64>() >= garbage_min;
+    let is_due = |file: &CompleteFile| {
+        file.has_corrections || (has_enough_garbage && file.is_sparse(garbage_divisor))
+    };
+
+    // The files that are due come first, and the emptiest first among them.
+    candidates.retain(|file| is_due(file) || file.len < small_file_len);
+    candidates.sort_unstable_by_key(|file| (!is_due(file), file.live_fraction(), file.number));
+
     let mut chosen = BTreeSet::new();
-    let mut bytes = 0;
-    for (file, usage, len) in candidates {
-        if bytes + usage.live > file_len && !chosen.is_empty()
-            || chosen.is_empty() && !is_due(&usage, len)
-        {
+    let mut chosen_bytes = 0;
+    for file in candidates {
+        let bytes_with_file = chosen_bytes + file.live_bytes;
+        // A small file is only copied along with one that is due.
+        if chosen.is_empty() && !is_due(&file) {
             break;
         }
+        if !chosen.is_empty() && bytes_with_file > file_len {
+            break;
+        }
+
         // Half of the room stays for the writer.
-        if 2 * (bytes + usage.live) <= free && may_copy(file) {
-            chosen.insert(file);
-            bytes += usage.live;
+        if 2 * bytes_with_file <= free_bytes && may_copy(file.number) {
+            chosen.insert(file.number);
+            chosen_bytes = bytes_with_file;
         }
     }
     chosen
 }
 
-/// The records of these files, in the order of their places.
-fn records_in(disk: &Disk, files: &BTreeSet<u32>) -> Vec<(Place, Key)> {
+/// Lists the live records of `files`, in the order of their locations.
+fn records_in(disk: &Disk, files: &BTreeSet<u32>) -> Vec<(BlobLocation, BlobKey)> {
     let mut records = Vec::new();
-    let mut start = Some(Bound::Unbounded);
-    while let Some(from) = start.take() {
-        let places = disk.places();
-        let part = places
-            .from(from)
-            .take(RECORDS_PER_LOCK)
-            .inspect(|(key, place)| {
-                records.extend(
-                    files
-                        .contains(&place.file)
-                        .then(|| (**place, (*key).clone())),
-                );
-            });
-        start = part.last().map(|(key, _)| Bound::Excluded(key.clone()));
+    let mut start = Bound::Unbounded;
+    // The index is unlocked after each round, so that readers and the writer wait only briefly.
+    loop {
+        let index = disk.blob_index();
+        let mut last_key = None;
+        for (key, location) in index.records_from(start).take(RECORDS_PER_LOCK) {
+            if files.contains(&location.file) {
+                records.push((*location, key.clone()));
+            }
+            last_key = Some(key);
+        }
+        match last_key {
+            Some(key) => start = Bound::Excluded(key.clone()),
+            None => break,
+        }
     }
     records.sort_unstable();
     records
 }
 
-/// Copies records into a new file, damaged or not, and syncs it. Returns their new places and the
-/// file's length. An error comes with the file that could not be read, if that was the reason.
-fn copy(
+/// Copies records into the new blob file `new_file`, and syncs it. A damaged record is corrected if
+/// possible, and otherwise copied as it is.
+fn copy_records(
     disk: &Disk,
-    number: u32,
-    records: &[(Place, Key)],
-) -> Result<(Vec<Place>, u64), (Option<u32>, io::Error)> {
-    let unwritten = |error| (None, error);
-    let mut out = Appender::new(
-        File::create_new(disk.files.path(number)).map_err(unwritten)?,
-        number,
-        0,
-    );
-    let mut places = Vec::with_capacity(records.len());
-    for (place, key) in records {
+    new_file: u32,
+    records: &[(BlobLocation, BlobKey)],
+) -> Result<CopiedRecords, CopyError> {
+    let file = File::create_new(disk.files.path(new_file)).map_err(CopyError::writing)?;
+    let mut appender = Appender::new(file, new_file, 0);
+
+    let mut locations = Vec::with_capacity(records.len());
+    for (location, key) in records {
         let key = key.encode();
-        let value = disk
-            .files
-            .read(*place, true)
-            .map_err(|error| (Some(place.file), error))?;
-        let corrected = keys::decode_record(&key, &value)
-            .is_none()
-            .then(|| keys::corrected(&key, &value));
-        places.push(
-            out.append_value(&key, &[&corrected.flatten().unwrap_or(value)])
-                .map_err(unwritten)?,
-        );
+        let mut value = disk.files.read(*location).map_err(|error| CopyError {
+            unreadable_file: Some(location.file),
+            error,
+        })?;
+        if keys::decode_record(&key, &value).is_none()
+            && let Some(corrected) = keys::correct_record(&key, &value)
+        {
+            value = corrected;
+        }
+        let new_location = appender
+            .append_value(&key, &[&value])
+            .map_err(CopyError::writing)?;
+        locations.push(new_location);
     }
-    let len = out.len.into();
-    out.finish()
-        .and_then(|file| file.sync_data())
-        .and_then(|()| disk.files.sync_directory())
-        .map_err(unwritten)?;
-    Ok((places, len))
+
+    let file_len = appender.file_len().into();
+    let file = appender.finish().map_err(CopyError::writing)?;
+    file.sync_data().map_err(CopyError::writing)?;
+    disk.files.sync_directory().map_err(CopyError::writing)?;
+    Ok(CopiedRecords {
+        locations,
+        file_len,
+    })
+}
+
+/// Makes the store use the `copies` in `new_file` in place of the `originals`.
+fn commit_copies(
+    disk: &Disk,
+    new_file: u32,
+    originals: Vec<(BlobLocation, BlobKey)>,
+    copies: CopiedRecords,
+) -> Result<(), Error> {
+    assert_eq!(
+        originals.len(),
+        copies.locations.len(),
+        "each record has a copy"
+    );
+    // No sync is needed: the originals' files are only deleted after one.
+    disk.commit(false, |commit| {
+        for ((from, key), to) in originals.into_iter().zip(copies.locations) {
+            commit.relocate(key, from, to);
+        }
+        disk.blob_index().complete_file(new_file, copies.file_len);
+        METRICS.copied_bytes.inc_by(copies.file_len);
+        Ok(())
+    })
 }
 
 #[cfg(test)]
@@ -305,26 +473,31 @@ mod tests {
 
     #[test]
     fn a_step_takes_the_emptiest_files_that_fit() {
-        let usage = |(len, live)| Usage {
-            len: Some(len),
-            live,
+        let usage = |(len, live_bytes)| FileUsage {
+            final_len: Some(len),
+            live_bytes,
             has_corrections: false,
         };
         let files = (1..)
             .zip([(100, 70), (100, 10), (100, 85), (100, 40), (5, 5)].map(usage))
             .collect();
-        let choose = |free, is_quiet, skipped| {
-            Vec::from_iter(choose(&files, 100, free, is_quiet, |file| file != skipped))
+        let choose = |free, activity, skipped| -> Vec<u32> {
+            let chosen = choose_files(&files, 100, free, activity, |file| file != skipped);
+            chosen.into_iter().collect()
         };
-        assert_eq!(choose(1_000, true, 0), [2, 4]);
-        assert_eq!(choose(1_000, true, 4), [1, 2, 5]);
-        assert_eq!(choose(40, true, 0), [2, 5]);
-        assert_eq!(choose(19, true, 0), [0; 0]);
+        assert_eq!(choose(1_000, Activity::Quiet, 0), [2, 4]);
+        assert_eq!(choose(1_000, Activity::Quiet, 4), [1, 2, 5]);
+        assert_eq!(choose(40, Activity::Quiet, 0), [2, 5]);
+        assert_eq!(choose(19, Activity::Quiet, 0), [0; 0]);
         assert_eq!(
-            choose(1_000, false, 0),
+            choose(1_000, Activity::Busy, 0),
             [0; 0],
             "a busy store waits for more garbage"
         );
-        assert_eq!(choose(100, false, 0), [2, 4], "unless room is scarce");
+        assert_eq!(
+            choose(100, Activity::Busy, 0),
+            [2, 4],
+            "unless room is scarce"
+        );
     }
 }

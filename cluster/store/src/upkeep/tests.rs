@@ -34,7 +34,11 @@ fn fill(store: &RocksStore, len: usize) -> u64 {
             .write(&Vec::from_iter((0..GROUPS).map(append)), false)
             .expect("a write");
     }
-    store.disk.db.flush_cf(store.entries()).expect("a flush");
+    store
+        .disk
+        .db
+        .flush_cf(store.entries_family())
+        .expect("a flush");
     last
 }
 
@@ -44,9 +48,9 @@ fn stored(store: &RocksStore) -> u64 {
         .files
         .list()
         .unwrap_or_else(|_| [(0, u64::MAX / 2)].into());
-    number(
+    int_property(
         &store.disk.db,
-        store.entries(),
+        store.entries_family(),
         "rocksdb.total-sst-files-size",
     ) + files.values().sum::<u64>()
 }
@@ -124,12 +128,23 @@ fn a_copy_that_has_failed_is_not_tried_again_until_its_file_changes() -> Result<
         .and_then(|()| std::os::unix::fs::symlink("/proc/self/mem", &unreadable))
         .expect("a link");
     let mut collector = Collector::default();
-    assert!((0..100).any(|_| collector.step(&store.disk, true, Pressure::None) == Ok(false)));
+    assert!((0..100).any(
+        |_| collector.step(&store.disk, Activity::Quiet, Pressure::None)
+            == Ok(StepOutcome::NothingToCopy)
+    ));
     assert!(stored(&store) < 2 * BYTES / GROUPS + 2 * MIB && unreadable.is_symlink());
     store.write(&[remove(1, 1, 1..2)], false)?;
-    assert_eq!(collector.step(&store.disk, true, Pressure::None), Ok(true));
+    assert_eq!(
+        collector.step(&store.disk, Activity::Quiet, Pressure::None),
+        Ok(StepOutcome::CopyAttempted)
+    );
     store.write(&[0, 1].map(|group| remove(group, 1, 1..last + 1)), false)?;
-    assert!(collector.step(&store.disk, true, Pressure::None).is_ok() && !unreadable.is_symlink());
+    assert!(
+        collector
+            .step(&store.disk, Activity::Quiet, Pressure::None)
+            .is_ok()
+            && !unreadable.is_symlink()
+    );
     Ok(())
 }
 
@@ -156,9 +171,9 @@ fn replaced_snapshots_give_their_disk_back() {
         ];
         store.write(&writes, false).expect("a write");
         store.upkeep.sweep().expect("upkeep");
-        let size = number(
+        let size = int_property(
             &store.disk.db,
-            store.replicas(),
+            store.replicas_family(),
             "rocksdb.total-sst-files-size",
         );
         assert!(

@@ -58,7 +58,7 @@ impl PendingBatches {
 
     pub(super) fn push(&mut self, batch: Bytes) {
         self.bytes += batch.len();
-        let (session, publishes) = record::peek(&batch);
+        let record::BatchSummary { session, publishes } = record::peek(&batch);
         if session == SessionId::SYSTEM && self.bytes > BUDGET_BYTES {
             self.discard_ended(&batch);
         }

@@ -769,7 +769,7 @@ impl QueueReplica {
 
     fn accept(&mut self, bytes: Bytes, now_ms: u64) {
         // Drop a late batch from an ended process: it would create a session that nobody ends.
-        let session = record::peek(&bytes).0;
+        let session = record::peek(&bytes).session;
         if self.directory.has_ended(session) {
             return;
         }

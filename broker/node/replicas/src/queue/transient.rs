@@ -327,7 +327,7 @@ impl TransientQueue {
 
     fn apply_batch(&mut self, bytes: Bytes, now_ms: u64) {
         // Drop a late batch from an ended process: it would create a session that nobody ends.
-        if self.directory.has_ended(record::peek(&bytes).0) {
+        if self.directory.has_ended(record::peek(&bytes).session) {
             return;
         }
         self.tail.sample(&bytes, now_ms);
@@ -498,7 +498,7 @@ impl TransientQueue {
 /// Whether a batch has to be deferred.
 fn must_wait(entries: &Entries, inbox: &Option<Box<dyn FanOut>>, batch: &[u8]) -> bool {
     match inbox {
-        Some(inbox) => inbox.is_busy() && record::peek(batch).1 > 0,
+        Some(inbox) => inbox.is_busy() && record::peek(batch).publishes > 0,
         None => entries.must_wait(batch),
     }
 }

@@ -227,7 +227,7 @@ impl QueueEntry {
         let group = self.client.group();
         while let Some(batch) = self.client.next_send() {
             let len = batch.len();
-            let (_, publishes) = record::peek(&batch);
+            let publishes = record::peek(&batch).publishes;
             if let Err(error) = sender.send(group, batch) {
                 self.client.not_sent(len);
                 return Err(error);

@@ -73,7 +73,10 @@ async fn secure(uri: &Uri, tls: &Settings, socket: TcpStream) -> Result<Box<dyn 
         return Ok(Box::new(socket));
     }
     // The files are read for each connection, so renewed ones count from the next.
-    let settings = tls.clone().with_query(&uri.query).map_err(Error::new)?;
+    let settings = tls
+        .clone()
+        .with_query(&uri.query)
+        .map_err(|error| Error::new(error.to_string()))?;
     let credentials =
         tokio::task::spawn_blocking(|| Credentials::read_for_client(settings)).await??;
     Ok(Box::new(credentials.connect(&uri.host, socket).await?))

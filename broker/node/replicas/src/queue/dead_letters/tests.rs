@@ -274,7 +274,7 @@ impl World {
                 effect.add_to(&mut events, Bytes::new());
             }
             self.publisher.on_event(
-                warren_proto::record::peek(&envelope.payload).0.id,
+                warren_proto::record::peek(&envelope.payload).session.id,
                 SessionEvent::Events(events),
                 self.now_ms,
             );

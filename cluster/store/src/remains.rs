@@ -1,0 +1,153 @@
+//! Reads what is intact of a corrupt entry, so that a repair can combine it with other damaged
+//! copies, or give up only the messages that the damage has hit.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::ops::Range;
+
+use bytes::{BufMut as _, Bytes};
+use warren_cluster::log::bodies::{BodyKey, Stripped};
+use warren_cluster::log::remains::Remains;
+use warren_cluster::log::{Error, LogEntry};
+
+use super::files::{self, BlobLocation, DAMAGED, InspectedPayload};
+use super::read::ReadMode;
+use super::{RocksStore, UnreadablePolicy, keys};
+
+impl RocksStore {
+    /// Reads the entry with this `key` and `index`, with a hole for each damaged or missing part of
+    /// its data. `None` if nothing of it is known to be intact.
+    ///
+    /// # Errors
+    /// Only errors of the device; damage is none.
+    pub(super) fn read_remains(
+        &self,
+        key: &[u8],
+        index: u64,
+        unreadable: UnreadablePolicy,
+    ) -> Result<Option<Remains>, Error> {
+        let Some(record) = self.inspect_record(key, unreadable)? else {
+            return Ok(None);
+        };
+
+        // The header of a damaged record is taken from its spare copy, where the entry's outline
+        // follows it in place of the data.
+        let trusted_bytes = record.spare.as_ref().unwrap_or(&record.payload);
+        let Some(header) = keys::split_entry(index, trusted_bytes) else {
+            return Ok(None);
+        };
+        let header_len = trusted_bytes.len() - header.entry.data.len();
+
+        let mut bodies = BTreeMap::new();
+        for reference in &header.references {
+            if let Some(body) = self.inspect_record(&keys::body(&reference.key), unreadable)? {
+                bodies.insert(reference.key, body);
+            }
+        }
+
+        // The damage maps are joined in the same way as the data, so their offsets agree.
+        let data = join_with_bodies(&header, record.payload.slice(header_len..), |key| {
+            bodies.get(key).map(|body| &body.payload)
+        });
+        let damage_map = join_with_bodies(&header, record.damage_map.slice(header_len..), |key| {
+            bodies.get(key).map(|body| &body.damage_map)
+        });
+        let (Some(mut remains), Some(damage_map)) = (data, damage_map) else {
+            return Ok(None);
+        };
+        remains.holes.extend(damaged_ranges(&damage_map.entry.data));
+
+        if record.spare.is_none() {
+            return Ok(Some(remains));
+        }
+        let outline = &header.entry.data;
+        Ok(remains.restore(outline))
+    }
+
+    /// Reads the record of an entry or a body, which may be damaged. `None` if nothing of it is
+    /// found.
+    fn inspect_record(
+        &self,
+        key: &[u8],
+        unreadable: UnreadablePolicy,
+    ) -> Result<Option<InspectedPayload>, Error> {
+        match self.read_confirming_damage(|mode| self.inspect_record_once(key, unreadable, mode)) {
+            Err(error) if error.is_damage() => Ok(None),
+            result => result,
+        }
+    }
+
+    /// Makes one attempt for [`RocksStore::inspect_record`].
+    fn inspect_record_once(
+        &self,
+        key: &[u8],
+        unreadable: UnreadablePolicy,
+        mode: ReadMode<'_>,
+    ) -> Result<Option<InspectedPayload>, Error> {
+        // A damaged table may have left the second copy of the location.
+        let (family, lookup_key) = match self.read_value(self.entries_family(), key, mode) {
+            Err(error) if error.is_damage() => (self.replicas_family(), keys::location_copy(key)),
+            _ => (self.entries_family(), key.to_vec()),
+        };
+        let value = self
+            .read_value(family, &lookup_key, mode)?
+            .unwrap_or_default();
+        let Some(payload_or_location) = self.verified_payload(family, &lookup_key, &value) else {
+            return Ok(None);
+        };
+        let Some(location) = BlobLocation::decode(&payload_or_location) else {
+            return Ok(Some(InspectedPayload::intact(&payload_or_location)));
+        };
+
+        let blob = match self.read_blob(location, mode) {
+            Err(Error::Io(_)) if unreadable == UnreadablePolicy::TreatAsDamage => {
+                self.disk.files.read_readable_pages(location)
+            }
+            result => result?,
+        };
+        if keys::decode_record(key, &blob).is_some() {
+            return Ok(Some(InspectedPayload::intact(files::payload(&blob))));
+        }
+        if let Some(corrected) = keys::correct_record(key, &blob) {
+            return Ok(Some(InspectedPayload::intact(files::payload(&corrected))));
+        }
+        Ok(files::inspect_corrupt_value(key, &blob.into()))
+    }
+}
+
+/// Joins `stripped_data` with the bodies that `header` refers to. A body that `find_body` lacks
+/// becomes a hole. `None` if the references do not fit the data.
+fn join_with_bodies<'a>(
+    header: &Stripped,
+    stripped_data: Bytes,
+    find_body: impl Fn(&BodyKey) -> Option<&'a Bytes>,
+) -> Option<Remains> {
+    let stripped = Stripped {
+        entry: LogEntry {
+            data: stripped_data,
+            ..header.entry
+        },
+        references: header.references.clone(),
+    };
+    let Ok(joined) = stripped.join(|key, out| {
+        if let Some(body) = find_body(key) {
+            out.put_slice(body);
+        }
+        Ok::<_, Infallible>(())
+    });
+    joined
+}
+
+/// The runs of [`DAMAGED`] bytes in a damage map, ascending.
+fn damaged_ranges(damage_map: &[u8]) -> Vec<Range<usize>> {
+    let mut ranges = Vec::new();
+    let mut start = 0;
+    for run in damage_map.chunk_by(u8::eq) {
+        let end = start + run.len();
+        if run[0] == DAMAGED {
+            ranges.push(start..end);
+        }
+        start = end;
+    }
+    ranges
+}

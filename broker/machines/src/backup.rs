@@ -1,5 +1,5 @@
-//! Decides the steps of a backup. It runs in the tool, and each queue's backup snapshot is
-//! replicated, so it depends on no single node.
+//! Decides the steps of a backup. This logic runs in the command-line tool, and each queue's backup
+//! snapshot is replicated, so a backup depends on no single node.
 //!
 //! ```text
 //!   list the queues ──▶ open their snapshots ──▶ close all ──▶ header ──▶ read each in parts, release it
@@ -9,155 +9,201 @@
 //! No snapshot is closed before all are open. So there is a moment at which every snapshot takes in
 //! what arrives, and a message that moves from one queue to another is in one snapshot or in both.
 //!
-//! Every step may be lost, repeated or late. Leaders answer with committed state, so a deposed one
-//! is only outdated.
+//! Every step may be lost, repeated or late. Leaders answer with committed state, so the answer of
+//! a deposed leader may be outdated but is never wrong.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
+use warren_proto::{GroupId, NodeId};
 
 /// A leader releases a snapshot this long after the last step that its node has seen, because the
 /// tool must have ended.
 pub const IDLE_TIMEOUT_MS: u64 = 30_000;
-/// How often the tool renews the snapshots. It has time to try several nodes.
+/// How often the tool renews the snapshots. This leaves it time to try several nodes before they
+/// expire.
 pub const RENEW_MS: u64 = IDLE_TIMEOUT_MS / 10;
-/// A backup or a restore fails after this time without progress. By then abandoned snapshots have
-/// made room.
+/// A backup or a restore fails after this time without progress. By then, the snapshots of
+/// abandoned backups have expired and made room.
 pub const PATIENCE_MS: u64 = IDLE_TIMEOUT_MS + 3 * RENEW_MS;
-/// The most snapshots of one queue. Each adds to the queue's Raft snapshots, but a backup should
-/// not wait for an abandoned one.
+/// The most backup snapshots of one queue. Each adds to the queue's Raft snapshots, but a backup
+/// should not have to wait for an abandoned one.
 pub const BACKUPS_MAX: usize = 4;
-/// How many queues one step is for. Each is woken by it, and other clients wait behind them.
+/// The most queues that one step addresses. The step wakes each of them, and other clients wait
+/// behind them.
 pub const WIDTH: usize = 256;
-/// Clients that keep declaring queues must not hold a backup up. To escape it, a message would have
-/// to pass through a new queue after each of these listings.
+/// The most times that a backup lists the queues, so that clients that keep declaring queues cannot
+/// hold it up. To escape the backup, a message would have to pass through a new queue after each
+/// listing.
 const LISTINGS_MAX: u32 = 4;
 
 /// What a backup asks of a queue's leader. Every step renews all snapshots on the nodes that it
 /// reaches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
+    /// Open the snapshot: it holds the queue's messages, and takes in those that arrive.
     Open,
+    /// Close the snapshot: it takes in no more messages.
     Close,
-    /// Read a part of about this size.
+    /// Read one part of a closed snapshot.
     Read {
+        /// Where the part begins.
         from: Position,
+        /// The approximate size of the part.
         bytes: usize,
     },
+    /// Only keep the snapshot from expiring.
     Renew,
+    /// Delete the snapshot.
     Release,
 }
 
-/// A place in a snapshot. It means the same on every replica.
+/// A position in a backup snapshot. It means the same on every replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
-    /// How many messages precede it.
+    /// The number of messages before this position.
     pub messages: u64,
-    /// In a stream, unless it is the start: the log entry that follows.
+    /// For a stream, the index of the log entry that follows this position; 0 at the start.
     pub index: u64,
 }
 
+/// The state of one queue's backup snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupState {
     /// The index of the entry that has opened the snapshot. A late step can open another one after
     /// this one has expired.
     pub opened: u64,
-    /// `None` while the snapshot is open.
+    /// The number of messages in the closed snapshot; `None` while it is open.
     pub messages: Option<u64>,
+}
+
+impl BackupState {
+    /// Whether this can be a later state of the snapshot that was in the state `earlier`. The only
+    /// possible change is that an open snapshot is closed.
+    fn continues(self, earlier: Self) -> bool {
+        let was_open = earlier.messages.is_none();
+        self.opened == earlier.opened && (was_open || self.messages == earlier.messages)
+    }
 }
 
 /// A step for the leaders of some queues.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ask {
+    /// The id of the backup.
     pub backup: u64,
+    /// What the leaders must do.
     pub step: Step,
-    pub groups: Vec<u64>,
+    /// The queues that the step is for.
+    pub groups: Vec<GroupId>,
     /// The only node to ask; `None`: all.
-    pub node: Option<u64>,
+    pub node: Option<NodeId>,
 }
 
 /// A leader's answer to a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepResult {
-    pub group: u64,
-    pub node: u64,
-    /// The index of the last entry that it has applied.
+    /// The queue that answers.
+    pub group: GroupId,
+    /// The node of the queue's leader.
+    pub node: NodeId,
+    /// The index of the last entry that the leader has applied.
     pub applied: u64,
+    /// The state of the queue's snapshot for this backup; `None` if it has none.
     pub snapshot: Option<BackupState>,
-    /// Whether the requested part comes with the answer, and where the next one begins, if there is
-    /// one.
+    /// Whether the requested part comes with the answer.
     pub has_part: bool,
+    /// Where the next part begins; `None` if the part in this answer is the last.
     pub next: Option<Position>,
 }
 
-/// What came back for an [`Ask`]. It may be nothing.
+/// Everything that came back for an [`Ask`], which may be nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reply {
+    /// The answers of the leaders that were reached.
     pub answers: Vec<StepResult>,
     /// The groups whose queues are certainly deleted.
-    pub deleted: Vec<u64>,
+    pub deleted: Vec<GroupId>,
 }
 
 /// What the tool has to do next.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Read the current metadata, and call [`Backup::listed`].
+    /// Read the current metadata, and pass the queues to [`Backup::on_listing`].
     List,
-    /// Ask, and call [`Backup::replied`].
+    /// Send this step, and pass the reply to [`Backup::on_reply`].
     Ask(Ask),
     /// Write the header with the last listing's definitions, and these groups and their numbers of
     /// messages.
-    Header(Vec<(u64, u64)>),
+    Header(Vec<(GroupId, u64)>),
     /// Write the end mark.
     End,
 }
 
-/// What a reply has brought.
+/// What a reply means for the tool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
+    /// The backup has advanced, and the tool continues at once.
     Progress,
-    /// Its part must be written.
+    /// The reply has a part of a snapshot, which the tool must write.
     Part {
-        group: u64,
+        /// The queue that the part belongs to.
+        group: GroupId,
+        /// Whether it is the first part of that queue.
         is_first: bool,
     },
-    /// Nothing: the tool pauses.
+    /// The reply has brought nothing, and the tool pauses.
     Waiting,
-    /// Nothing for a while: the tool tries another node, because this one may be cut off.
+    /// Replies have brought nothing for a while. The tool tries another node, because this one may
+    /// be cut off.
     Stuck,
 }
 
-/// Why a backup fails, with the queue's group. The texts follow the queue's name.
+/// Why a backup fails, with the queue's group. Each message is meant to follow the queue's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Another attempt can succeed at once.
-    #[error("has given up its part of the backup: it has lost messages, or has not heard of the backup for {} s", IDLE_TIMEOUT_MS / 1_000)]
-    SnapshotLost(u64),
-    #[error("has had no working leader for {} s, too many other backups are copying it, or it was deleted and cannot hand on its dead letters (see list_ended_queues)", PATIENCE_MS / 1_000)]
-    Stalled(u64),
+    /// The queue no longer has the snapshot that it had opened. Another attempt can succeed at
+    /// once.
+    #[error(
+        "has given up its part of the backup: it has lost messages, or has not heard of the \
+         backup for {} s",
+        IDLE_TIMEOUT_MS / 1_000
+    )]
+    SnapshotLost(GroupId),
+    /// The queue has not performed a step within [`PATIENCE_MS`].
+    #[error(
+        "has had no working leader for {} s, too many other backups are copying it, or it was \
+         deleted and cannot hand on its dead letters (see list_ended_queues)",
+        PATIENCE_MS / 1_000
+    )]
+    Stalled(GroupId),
 }
 
 /// A backup in progress.
 #[derive(Debug, Default)]
 pub struct Backup {
     id: u64,
+    /// The approximate size of the parts in which snapshots are read.
     part_bytes: usize,
+    /// The most queues that one step addresses.
     width: usize,
     phase: Phase,
+    /// How often the queues were listed.
     listings: u32,
     /// The queues that are neither copied nor deleted, by their groups.
-    queues: BTreeMap<u64, Queue>,
-    /// The groups in the order of the file, and the position in the first.
-    order: VecDeque<u64>,
+    queues: BTreeMap<GroupId, QueueProgress>,
+    /// The groups that remain to be copied, in the order of the file.
+    order: VecDeque<GroupId>,
+    /// How far the first queue in `order` is copied.
     position: Position,
     /// The queues with lesser groups have done the step of this phase.
-    cursor: u64,
-    /// Each is sent once. If it is lost, the snapshots expire.
+    cursor: GroupId,
+    /// The releases to send. Each is sent once: if it is lost, its snapshots expire.
     releases: Vec<Ask>,
-    /// Since when replies have brought nothing, and since when through the present node.
-    waiting_since_ms: Option<(u64, u64)>,
+    /// Set while replies bring nothing.
+    stall: Option<Stall>,
 }
 
+/// The phases of a backup. Listing and opening alternate until a listing finds no new queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
     #[default]
@@ -167,17 +213,27 @@ enum Phase {
     Copying,
 }
 
-/// What is known of a queue.
+/// What the backup knows of one queue.
 #[derive(Debug, Default)]
-struct Queue {
-    leader: Option<u64>,
+struct QueueProgress {
+    /// The node that has answered the latest step for this queue.
+    leader: Option<NodeId>,
     snapshot: Option<BackupState>,
     /// A replica that has applied this index knows of `snapshot`.
     applied: u64,
 }
 
+/// A time in which replies have brought no progress.
+#[derive(Clone, Copy, Debug)]
+struct Stall {
+    since_ms: u64,
+    /// Since when the tool has been trying through its present node.
+    node_since_ms: u64,
+}
+
 impl Backup {
-    /// `id` must be unique. For `width`, see [`WIDTH`].
+    /// Starts a backup with a unique `id`. It reads snapshots in parts of about `part_bytes`, and
+    /// addresses at most `width` queues in one step, usually [`WIDTH`].
     pub fn new(id: u64, part_bytes: usize, width: usize) -> Self {
         Self {
             id,
@@ -187,13 +243,15 @@ impl Backup {
         }
     }
 
+    /// Decides what the tool has to do next.
     pub fn next_action(&mut self) -> Action {
         if let Some(release) = self.releases.pop() {
             return Action::Ask(release);
         }
+
         if self.phase == Phase::Opening {
             if let Some(open) = self.ask_next(Step::Open, |queue| queue.snapshot.is_none()) {
-                return open;
+                return Action::Ask(open);
             }
             self.phase = if self.listings < LISTINGS_MAX {
                 Phase::Listing
@@ -201,78 +259,103 @@ impl Backup {
                 Phase::Closing
             };
         }
+
         match self.phase {
             Phase::Listing | Phase::Opening => Action::List,
-            Phase::Closing => self.close(),
-            Phase::Copying => self.copy(),
+            Phase::Closing => self.next_closing_action(),
+            Phase::Copying => self.next_copying_action(),
         }
     }
 
-    fn close(&mut self) -> Action {
-        let are_open =
+    /// Closes the next snapshots. When all are closed, starts copying with the header.
+    fn next_closing_action(&mut self) -> Action {
+        // With a cursor, closing has begun, and this was checked then.
+        let are_all_opened =
             self.cursor > 0 || self.queues.values().all(|queue| queue.snapshot.is_some());
-        assert!(are_open, "no snapshot is closed before all are open");
+        assert!(are_all_opened, "no snapshot is closed before all are open");
         if let Some(close) = self.ask_next(Step::Close, |queue| queue.messages().is_none()) {
-            return close;
+            return Action::Ask(close);
         }
-        let header = self
-            .order
-            .iter()
-            .filter_map(|group| Some((*group, self.queues.get(group)?.messages()?)))
-            .collect();
-        let empty = Vec::from_iter(
-            self.queues
-                .extract_if(.., |_, queue| queue.messages() == Some(0))
-                .map(|(group, _)| group),
-        );
-        self.releases = empty
-            .chunks(self.width)
-            .map(|groups| self.ask(Step::Release, groups.iter()))
-            .collect();
+
+        let mut message_counts = Vec::new();
+        for group in &self.order {
+            if let Some(messages) = self.queues.get(group).and_then(QueueProgress::messages) {
+                message_counts.push((*group, messages));
+            }
+        }
+        self.release_empty_snapshots();
         self.phase = Phase::Copying;
-        Action::Header(header)
+        Action::Header(message_counts)
     }
 
-    fn copy(&mut self) -> Action {
-        while let Some(group) = self.order.front() {
-            if let Some(&Queue { leader: node, .. }) = self.queues.get(group) {
-                // A renewal finds the leader.
-                let step = node.map_or(Step::Renew, |_| Step::Read {
+    /// Forgets the queues whose closed snapshots have nothing to copy, and schedules their release.
+    fn release_empty_snapshots(&mut self) {
+        let empty_groups: Vec<GroupId> = self
+            .queues
+            .extract_if(.., |_, queue| queue.messages() == Some(0))
+            .map(|(group, _)| group)
+            .collect();
+        self.releases = empty_groups
+            .chunks(self.width)
+            .map(|groups| self.build_ask(Step::Release, groups.iter()))
+            .collect();
+    }
+
+    /// Reads the next part of the first queue that is not copied yet, or ends the backup.
+    fn next_copying_action(&mut self) -> Action {
+        while let Some(&group) = self.order.front() {
+            let Some(queue) = self.queues.get(&group) else {
+                // This queue is copied, empty or deleted.
+                self.order.pop_front();
+                self.position = Position::default();
+                continue;
+            };
+
+            let step = match queue.leader {
+                Some(_) => Step::Read {
                     from: self.position,
                     bytes: self.part_bytes,
-                });
-                return Action::Ask(Ask {
-                    backup: self.id,
-                    step,
-                    groups: vec![*group],
-                    node,
-                });
-            }
-            self.order.pop_front();
-            self.position = Position::default();
+                },
+                // A renewal goes to all nodes, and finds the leader.
+                None => Step::Renew,
+            };
+            return Action::Ask(Ask {
+                backup: self.id,
+                step,
+                groups: vec![group],
+                node: queue.leader,
+            });
         }
         Action::End
     }
 
-    /// A step for all nodes: a renewal every [`RENEW_MS`], or the release after a failure. It names
-    /// the first queues that may have a snapshot. The others are renewed with them, or expire. The
-    /// reply is not needed.
+    /// Builds a step for all nodes: a renewal every [`RENEW_MS`], or the release after a failure.
+    /// It names the first queues that may have a snapshot. The others are renewed with them, or
+    /// expire. The reply is not needed.
     pub fn ask_all(&self, step: Step) -> Ask {
-        self.ask(step, self.queues.keys())
+        self.build_ask(step, self.queues.keys())
     }
 
-    /// The step for the first queues that still need it.
-    fn ask_next(&mut self, step: Step, is_needed: impl Fn(&Queue) -> bool) -> Option<Action> {
-        let needing = self
+    /// Builds `step` for the first queues that still need it, and moves the cursor to them. If no
+    /// queue needs it, resets the cursor for the next phase and returns `None`.
+    fn ask_next(&mut self, step: Step, is_needed: impl Fn(&QueueProgress) -> bool) -> Option<Ask> {
+        let groups = self
             .queues
             .range(self.cursor..)
-            .filter(|(_, queue)| is_needed(queue));
-        let ask = self.ask(step, needing.map(|(group, _)| group));
-        self.cursor = ask.groups.first().copied().unwrap_or(0);
-        (!ask.groups.is_empty()).then_some(Action::Ask(ask))
+            .filter(|(_, queue)| is_needed(queue))
+            .map(|(group, _)| group);
+        let ask = self.build_ask(step, groups);
+
+        let Some(&first_group) = ask.groups.first() else {
+            self.cursor = 0;
+            return None;
+        };
+        self.cursor = first_group;
+        Some(ask)
     }
 
-    fn ask<'a>(&self, step: Step, groups: impl Iterator<Item = &'a u64>) -> Ask {
+    /// Builds a step for all nodes, with as many of the `groups` as one step may address.
+    fn build_ask<'a>(&self, step: Step, groups: impl Iterator<Item = &'a GroupId>) -> Ask {
         Ask {
             backup: self.id,
             step,
@@ -281,76 +364,104 @@ impl Backup {
         }
     }
 
-    /// Takes the groups of the queues to copy, in the order of the file.
-    pub fn listed(&mut self, groups: Vec<u64>) {
+    /// Handles the result of [`Action::List`]: the groups of the queues to copy, in the order of
+    /// the file.
+    ///
+    /// # Panics
+    ///
+    /// If the last action was not [`Action::List`].
+    pub fn on_listing(&mut self, groups: Vec<GroupId>) {
         assert_eq!(
             self.phase,
             Phase::Listing,
             "no queue joins a backup after a snapshot is closed"
         );
-        let mut known = std::mem::take(&mut self.queues);
-        self.phase = if groups.iter().all(|group| known.contains_key(group)) {
-            Phase::Closing
-        } else {
+        let has_new_queue = groups.iter().any(|group| !self.queues.contains_key(group));
+        self.phase = if has_new_queue {
             Phase::Opening
+        } else {
+            Phase::Closing
         };
-        self.queues = groups
-            .iter()
-            .map(|group| (*group, known.remove(group).unwrap_or_default()))
-            .collect();
+
+        // Queues that are no longer listed are dropped.
+        let mut previous_queues = std::mem::take(&mut self.queues);
+        for group in &groups {
+            let progress = previous_queues.remove(group).unwrap_or_default();
+            self.queues.insert(*group, progress);
+        }
         self.order = groups.into();
         self.listings += 1;
     }
 
-    /// Takes the reply to the last action. `now_ms` is of a steady clock.
-    pub fn replied(&mut self, ask: &Ask, reply: &Reply, now_ms: u64) -> Result<Outcome, Error> {
-        let mut outcome =
-            (ask.step == Step::Release || !reply.deleted.is_empty()).then_some(Outcome::Progress);
+    /// Handles the `reply` to the last action, which was `ask`. `now_ms` is the time of a monotonic
+    /// clock.
+    ///
+    /// # Errors
+    ///
+    /// If a queue has lost its snapshot, or there was no progress for [`PATIENCE_MS`].
+    pub fn on_reply(&mut self, ask: &Ask, reply: &Reply, now_ms: u64) -> Result<Outcome, Error> {
+        // A release is not repeated, so it counts as progress even without an answer.
+        let mut progress = None;
+        if ask.step == Step::Release || !reply.deleted.is_empty() {
+            progress = Some(Outcome::Progress);
+        }
         for group in &reply.deleted {
             self.queues.remove(group);
         }
+
+        // A leader that does not answer is forgotten, so that the next step looks for another.
         for group in &ask.groups {
-            self.queues
-                .entry(*group)
-                .and_modify(|queue| queue.leader = None);
+            if let Some(queue) = self.queues.get_mut(group) {
+                queue.leader = None;
+            }
         }
         for answer in &reply.answers {
-            outcome = self.answered(answer)?.or(outcome);
+            if let Some(outcome) = self.on_answer(answer)? {
+                progress = Some(outcome);
+            }
         }
-        if let Some(outcome) = outcome {
-            self.waiting_since_ms = None;
-            return Ok(outcome);
-        }
-        let (since_ms, node_since_ms) = self.waiting_since_ms.get_or_insert((now_ms, now_ms));
-        if now_ms >= *since_ms + PATIENCE_MS {
+
+        let Some(outcome) = progress else {
+            return self.on_no_progress(ask, now_ms);
+        };
+        self.stall = None;
+        Ok(outcome)
+    }
+
+    /// Decides, after a reply to `ask` that has brought nothing, whether to wait, to try another
+    /// node, or to fail.
+    fn on_no_progress(&mut self, ask: &Ask, now_ms: u64) -> Result<Outcome, Error> {
+        let stall = self.stall.get_or_insert(Stall {
+            since_ms: now_ms,
+            node_since_ms: now_ms,
+        });
+        if now_ms >= stall.since_ms + PATIENCE_MS {
             Err(Error::Stalled(ask.groups[0]))
-        } else if now_ms >= *node_since_ms + RENEW_MS {
-            *node_since_ms = now_ms;
+        } else if now_ms >= stall.node_since_ms + RENEW_MS {
+            stall.node_since_ms = now_ms;
             Ok(Outcome::Stuck)
         } else {
             Ok(Outcome::Waiting)
         }
     }
 
-    fn answered(&mut self, answer: &StepResult) -> Result<Option<Outcome>, Error> {
+    /// Handles one leader's answer. Returns `None` if it is outdated or brings no progress, and
+    /// fails if it shows that the queue has lost its snapshot.
+    fn on_answer(&mut self, answer: &StepResult) -> Result<Option<Outcome>, Error> {
         let group = answer.group;
-        let queue = self
-            .queues
-            .get_mut(&group)
-            .filter(|queue| answer.applied >= queue.applied);
-        let Some(queue) = queue else { return Ok(None) };
-        let follows = |known| {
-            answer.snapshot.is_some_and(|snapshot| {
-                snapshot == known
-                    || BackupState {
-                        messages: None,
-                        ..snapshot
-                    } == known
-            })
+        let Some(queue) = self.queues.get_mut(&group) else {
+            return Ok(None);
         };
-        if !queue.snapshot.is_none_or(follows) {
-            return Err(Error::SnapshotLost(group));
+        if answer.applied < queue.applied {
+            return Ok(None);
         }
+        if let Some(known) = queue.snapshot {
+            let is_same_snapshot = answer.snapshot.is_some_and(|state| state.continues(known));
+            if !is_same_snapshot {
+                return Err(Error::SnapshotLost(group));
+            }
+        }
+
         queue.leader = Some(answer.node);
         if queue.snapshot != answer.snapshot {
             queue.snapshot = answer.snapshot;
@@ -360,21 +471,24 @@ impl Backup {
         if !answer.has_part {
             return Ok(None);
         }
+
         let is_first = self.position == Position::default();
         if let Some(next) = answer.next {
             self.position = next;
         } else {
+            // That was the queue's last part.
             self.queues.remove(&group);
             self.releases.push(Ask {
                 node: Some(answer.node),
-                ..self.ask(Step::Release, [group].iter())
+                ..self.build_ask(Step::Release, [group].iter())
             });
         }
         Ok(Some(Outcome::Part { group, is_first }))
     }
 }
 
-impl Queue {
+impl QueueProgress {
+    /// The number of messages in the queue's snapshot; `None` until it is known to be closed.
     fn messages(&self) -> Option<u64> {
         self.snapshot?.messages
     }

@@ -26,22 +26,25 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_model::message::may_have_deduplication_key;
+use warren_proto::GroupId;
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::{
     BatchWriter, Command, Events, NumberRange, Outcome, Publish, SessionId, Speculation,
 };
 
 use self::credit::Credit;
-pub use self::stream::Share;
+use self::reads::Reads;
+pub use self::stream::ReaderShare;
 use self::stream::StreamReader;
 use crate::base::REFUSED_WINDOW;
 
 /// The maximum number of batches in flight: sent to the queue and not answered yet. They can all be
 /// in its mailbox.
 const SENT_BATCHES_MAX: usize = 128;
-/// Up to this many, each new delivery allows one more, because it shows that the leader takes them
-/// in. A worker with a prefetch limit of 1 sends a batch for each message, and goes on during the
-/// commit.
+/// The maximum number of batches in flight while deliveries keep arriving. Above
+/// `SENT_BATCHES_MAX`, each new delivery allows one more batch, because it shows that the leader is
+/// processing them. A worker with a prefetch limit of 1 sends a batch for each message, and must
+/// not stall during a commit.
 pub const PACED_BATCHES_MAX: usize = 768;
 /// The maximum total size of the batches in flight, unless the queue gives less credit. A single
 /// larger batch is still sent.
@@ -53,8 +56,8 @@ pub const BATCH_BYTES_MAX: usize = 64 << 10;
 const BATCH_COMMANDS_MAX: u32 = 256;
 /// If nothing arrives from the queue for this long, all unapplied batches are sent again.
 const SILENCE_MS: u64 = 1_000;
-/// That time doubles with each repeat that has had no effect, at most this often. A queue that is
-/// merely slow would otherwise get more work the slower it is.
+/// [`SILENCE_MS`] doubles with each retransmission that has had no effect, at most this often. A
+/// queue that is merely slow would otherwise get more work the slower it is.
 const DOUBLINGS_MAX: u8 = 3;
 /// While deliveries keep arriving, the queue's confirms and replies may be delayed behind them. The
 /// session then waits up to this much longer before it asks for deliveries again.
@@ -62,6 +65,8 @@ const ARRIVING_MS: u64 = 5_000;
 /// The minimum interval between two retransmissions of unapplied batches, and between two resync
 /// requests.
 const REPEAT_MS: u64 = 250;
+/// The encoded size of one range of message numbers in a settlement.
+const SETTLED_RANGE_BYTES: usize = 12;
 /// A command without an effect.
 const NO_OP: Command<'static> = Command::RepliesReceived(queue::RepliesReceived { upto: 0 });
 
@@ -99,11 +104,12 @@ pub enum RequestKind {
 /// Why a publish is not confirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NackCause {
-    /// The queue with this group id has refused it, because of a length limit.
-    Full(u64),
-    /// The queue with this group id has crashed, or has not answered in time. For the metadata's
-    /// group: no route was found, by bindings that may be outdated.
-    Unavailable(u64),
+    /// This queue has refused the publish, because of a length limit.
+    Full(GroupId),
+    /// This queue has crashed, or has not answered in time. If the group is the metadata's: no
+    /// route was found, by bindings that may be outdated.
+    Unavailable(GroupId),
+    /// All queues that the publish was routed to were deleted before they confirmed it.
     /// All its queues were deleted before they confirmed it.
     Deleted,
 }
@@ -117,17 +123,17 @@ pub enum QueueNotice {
     Refused(ChannelId, NumberRange, NackCause),
     /// The queue was deleted, and may not have stored these publishes.
     Lost(ChannelId, NumberRange),
-    /// The reply to a request.
+    /// The queue's reply to a request of this channel.
     Reply(ChannelId, RequestKind, Reply),
-    /// The queue was deleted before it replied.
+    /// The queue was deleted before it replied to this request.
     Ended(ChannelId, RequestKind),
     /// The channel's request has failed, because the queue has crashed.
     Crashed(ChannelId, RequestKind),
-    /// No reply has arrived in time.
+    /// No reply to this request has arrived in time.
     TimedOut(ChannelId, RequestKind),
     /// The queue has cancelled a consumer that did not settle a message in time.
     ConsumerTimedOut(u32),
-    /// This link's consumer has held the messages with these numbers for too long.
+    /// This consumer with link credit has held the messages with these numbers for too long.
     Overdue(u32, Vec<u64>),
     /// This consumer has used up its allowance, and the queue has more messages ready for it.
     MoreWaits(u32),
@@ -139,8 +145,8 @@ pub enum QueueNotice {
     /// The queue has lost this session, because this node was wrongly counted as dead. The
     /// connection must be closed.
     Forgotten,
-    /// A protocol's machine tells the session something that it has not asked for.
-    Told(Bytes),
+    /// A protocol's machine has sent the session a notice that is not the reply to a request.
+    Unsolicited(Bytes),
 }
 
 /// What to do with a delivery.
@@ -158,63 +164,159 @@ pub enum Accepted {
     Return,
 }
 
+/// A complete, encoded batch of commands, which is kept for retransmission.
 #[derive(Debug)]
 struct SealedBatch {
-    first: u64,
-    last: u64,
+    /// The sequence number of the batch's first command.
+    first_seq: u64,
+    /// The sequence number of the batch's last command.
+    last_seq: u64,
     sealed_ms: u64,
-    /// How often it was sent.
+    /// How often the batch was sent.
     sends: u64,
     bytes: Bytes,
 }
 
-/// Consecutive publishes of one channel: sequence numbers from `seq` on, with confirm numbers from
-/// `tag` on.
+/// Settlements with the same outcome that are not written to a batch yet.
 #[derive(Debug)]
+struct UnwrittenSettlements {
+    outcome: Outcome,
+    /// The queue's numbers of the settled messages.
+    messages: Vec<u64>,
+}
+
+/// Consecutive publishes of one channel that wait for their confirms.
+#[derive(Clone, Copy, Debug)]
 struct Unconfirmed {
+    /// The sequence number of the first publish.
     seq: u64,
+    /// The confirm number of the first publish.
     tag: u64,
+    /// The number of publishes.
     len: u32,
     channel: ChannelId,
+    /// When the publishes were made.
     since_ms: u64,
 }
 
+impl Unconfirmed {
+    /// The confirm numbers of the publishes.
+    fn tags(&self) -> NumberRange {
+        NumberRange {
+            first: self.tag,
+            len: self.len,
+        }
+    }
+
+    /// Whether `next` continues this run without a gap, so that both can be stored as one.
+    #[inline]
+    fn is_continued_by(&self, next: &Self) -> bool {
+        let len = u64::from(self.len);
+        self.channel == next.channel
+            && self.seq + len == next.seq
+            && self.tag + len == next.tag
+            && self.since_ms == next.since_ms
+            && self.len < u32::MAX
+    }
+
+    /// The notice that these publishes are refused, because the queue `group` is unavailable.
+    fn unavailable_notice(&self, group: GroupId) -> QueueNotice {
+        QueueNotice::Refused(self.channel, self.tags(), NackCause::Unavailable(group))
+    }
+}
+
+/// A request that waits for the queue's reply.
 #[derive(Clone, Copy, Debug)]
 struct PendingRequest {
+    /// The sequence number of the request's command, or the number of a read.
     seq: u64,
-    asked: RequestKind,
+    kind: RequestKind,
     channel: ChannelId,
+    /// When the request was made.
     since_ms: u64,
-    /// The command, if it is a basic.get.
+    /// The command, if the request is a basic.get.
     get: Option<queue::Get>,
 }
 
+/// The session's state of one consumer of the queue.
 #[derive(Debug)]
 struct Consumer {
-    next: u64,
+    /// The number of the delivery that is expected next. Deliveries are numbered from 1.
+    next_delivery: u64,
     /// How many deliveries were lost with their messages. The queue has counted them, and the
     /// protocol has not.
-    lost: u64,
+    lost_deliveries: u64,
     /// Set once the queue has confirmed the consumer's start.
     attached: Option<Attached>,
     /// The prefetch limit; 0: none.
     prefetch: u32,
-    /// Whether its deliveries are chunks of a stream.
+    /// Whether the consumer's deliveries are chunks of a stream.
     has_chunks: bool,
     /// The position and credit of a stream consumer, once it has started.
     reader: Option<StreamReader>,
     credit: Credit,
-    /// The session has asked the queue to cancel the consumer and to requeue its messages.
+    /// Whether the session has asked the queue to cancel the consumer and to requeue its messages.
     is_requeuing: bool,
+}
+
+impl Consumer {
+    /// The state of a consumer whose `attach` request the queue has not answered yet.
+    fn new(attach: &queue::Attach) -> Self {
+        Self {
+            next_delivery: 1,
+            lost_deliveries: 0,
+            attached: None,
+            prefetch: attach.prefetch,
+            has_chunks: attach.chunk_bytes > 0,
+            reader: None,
+            credit: Credit::new(attach),
+            is_requeuing: false,
+        }
+    }
+}
+
+/// A consumer that has ended. Deliveries that still arrive for it must be requeued.
+#[derive(Clone, Copy, Debug)]
+struct EndedConsumer {
+    id: u32,
+    /// Deliveries with lower numbers were passed on or requeued already.
+    next_delivery: u64,
+}
+
+/// Identifies one leadership of the queue. Of two, the greater is the later.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct LeaderTerm {
+    recovery_epoch: u64,
+    term: u64,
+}
+
+impl LeaderTerm {
+    /// The leadership during which `events` were sent.
+    #[inline]
+    fn from_events(events: &Events) -> Self {
+        Self {
+            recovery_epoch: events.recovery_epoch,
+            term: events.term,
+        }
+    }
 }
 
 /// The reply that has confirmed a consumer's start.
 #[derive(Clone, Copy, Debug)]
 struct Attached {
-    /// The recovery epoch and term of the leader that sent it.
-    leader: (u64, u64),
-    /// The sequence number of its request.
+    /// The leader that sent the reply.
+    leader: LeaderTerm,
+    /// The sequence number of the request that it answers.
     seq: u64,
+}
+
+/// What a [`queue::Resync`] message is sent for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ResyncPurpose {
+    /// Deliveries may be missing, and the leader must repeat them.
+    RepeatDeliveries,
+    /// The message only gives credit to consumers of a stream.
+    GrantCredit,
 }
 
 /// The latest resync request or credit grant for stream consumers, while the leader has not
@@ -225,8 +327,7 @@ struct PendingResync {
     number: u64,
     /// When the oldest unanswered request was sent.
     since_ms: u64,
-    /// Whether deliveries may be missing; false if the request only grants credit.
-    is_resync: bool,
+    purpose: ResyncPurpose,
 }
 
 /// The part of a session that talks to one queue: batches commands, resends them, and deduplicates
@@ -234,34 +335,51 @@ struct PendingResync {
 #[derive(Debug, Default)]
 pub struct QueueClient {
     session: SessionId,
-    group: u64,
+    group: GroupId,
+
+    /// The sequence number that the next command gets.
     next_seq: u64,
+    /// The sequence number of the last command that the queue has reported as applied. Always below
+    /// `next_seq`.
     applied: u64,
+    /// The batch to which commands are being added.
     current_batch: Option<BatchWriter>,
-    settlements: Option<(Outcome, Vec<u64>)>,
+    /// The latest settlements, which are collected in order to become one command.
+    settlements: Option<UnwrittenSettlements>,
+    /// The sealed batches that the queue has not applied or not fully answered, in their order.
     unapplied: VecDeque<SealedBatch>,
+    /// The total size of `unapplied`.
     unapplied_bytes: usize,
     /// How many batches at the front of `unapplied` were sent.
-    sent: usize,
+    sent_batches: usize,
+    /// The total size of the sent batches.
     sent_bytes: usize,
     /// The limit for `sent_bytes`.
     credit_bytes: usize,
-    unconfirmed: VecDeque<Unconfirmed>,
-    requests: VecDeque<PendingRequest>,
-    reads: reads::Reads,
     /// Whether a classic queue may deliver the messages of the next batches before they are
     /// committed.
     pub speculates: bool,
     /// The latest term in which the queue has sent events.
     term: u64,
+
+    /// The publishes that wait for a confirm, oldest first.
+    unconfirmed: VecDeque<Unconfirmed>,
+    /// Whether refusals were received that the client has not acknowledged to the queue yet.
+    refusals_received: bool,
+    /// The requests that wait for a reply, in the order of their sequence numbers.
+    requests: VecDeque<PendingRequest>,
+    reads: Reads,
+
     consumers: FxHashMap<u32, Consumer>,
-    ended_consumers: VecDeque<(u32, u64)>,
+    /// The consumers that have ended most recently, oldest first.
+    ended_consumers: VecDeque<EndedConsumer>,
     /// The consumers whose latest grant is in no batch yet.
     unwritten_grants: BTreeSet<u32>,
-    /// Since when the latest allowance of each of these consumers waits for its answer.
+    /// The consumers whose latest allowance waits for its answer, each with the time it was set.
     unanswered_allowances: BTreeMap<u32, u64>,
     /// The consumers about whose credit the queue has sent something that is not reported yet.
-    unreported: BTreeSet<u32>,
+    unreported_credits: BTreeSet<u32>,
+
     /// Whether the queue keeps a client's id or subscriptions for this session. Then even an idle
     /// session has to find out whether the queue has ended it with its node, which a resync does.
     is_registered: bool,
@@ -276,33 +394,38 @@ pub struct QueueClient {
     resyncs: u64,
     /// Whether the queue is known to be a stream. Then settlements only give credit.
     is_stream: bool,
-    /// For the next [`queue::Resync::delivered_locally`].
+    /// How many messages this node's replica has delivered since the last resync request, which
+    /// reports them as [`queue::Resync::delivered_locally`].
     delivered_locally: u64,
-    /// Whether refusals were received that the client has not acknowledged to the queue yet.
-    refusals_received: bool,
+
     /// The early deliveries that were accepted since the last command.
     receipts: Vec<queue::EarlyReceipt>,
-    /// The recovery epoch and term of the latest leader that has told the session of a handover.
-    fence: (u64, u64),
-    /// The recovery epoch and term of the handover that the session has last answered.
-    fenced: (u64, u64),
+    /// The latest leader that has told the session of a handover. Early deliveries from earlier
+    /// leaders are refused.
+    fence: LeaderTerm,
+    /// The leadership in which the handover began that the session has answered last.
+    answered_handover: LeaderTerm,
+
     /// When the queue last reported progress, or the client started to send after a pause.
     progress_ms: u64,
     /// When the last new delivery arrived.
     delivered_ms: u64,
-    /// Whether that was after the last batch was sent.
+    /// Whether a new delivery has arrived since the last batch was sent.
     has_new_delivery: bool,
+    /// When the client last began to send its unapplied batches again.
     rewound_ms: u64,
+    /// When the last resync request was made; 0 if there was none.
     resynced_ms: u64,
     /// How often batches or resync requests were repeated since the queue has last answered or got
     /// a new leader.
     repeats: u8,
+    /// Since when the queue has reported fewer applied commands than it did before.
     forgotten_since_ms: Option<u64>,
 }
 
 impl QueueClient {
     /// Creates the client for a queue that the session has not used before.
-    pub fn new(session: SessionId, group: u64) -> Self {
+    pub fn new(session: SessionId, group: GroupId) -> Self {
         Self {
             session,
             group,
@@ -312,7 +435,7 @@ impl QueueClient {
         }
     }
 
-    /// Frees the unused room of its lists.
+    /// Frees the unused capacity of the lists of batches, publishes and requests.
     pub fn shrink(&mut self) {
         self.unapplied.shrink_to_fit();
         self.unconfirmed.shrink_to_fit();
@@ -321,7 +444,7 @@ impl QueueClient {
 
     /// The queue's group.
     #[inline]
-    pub fn group(&self) -> u64 {
+    pub fn group(&self) -> GroupId {
         self.group
     }
 
@@ -348,13 +471,15 @@ impl QueueClient {
         self.settlements.is_none() && self.applied + 1 == self.next_seq
     }
 
-    /// When the oldest publish that `events` confirm was made.
+    /// The time at which the oldest publish that `events` confirm was made. Returns `None` if they
+    /// confirm none.
     pub fn oldest_confirmed_ms(&self, events: &Events) -> Option<u64> {
         let oldest = self.unconfirmed.front()?;
         (oldest.seq <= events.applied).then_some(oldest.since_ms)
     }
 
-    /// Adds a message. `confirm` is the channel and the confirm number to confirm it with.
+    /// Adds a publish to the current batch. If the publisher wants a confirm, `confirm` is its
+    /// channel and the confirm number.
     pub fn publish(
         &mut self,
         message: &Publish<'_>,
@@ -364,8 +489,9 @@ impl QueueClient {
         self.publish_copy(message, None, confirm, now_ms);
     }
 
-    /// Like [`QueueClient::publish`], for a message that can be a
-    /// [broadcast](BatchWriter::broadcast).
+    /// Adds a publish to the current batch. `broadcast` is the message's number if it goes to
+    /// several queues as a [broadcast](BatchWriter::broadcast). If the publisher wants a confirm,
+    /// `confirm` is its channel and the confirm number.
     pub fn publish_copy(
         &mut self,
         message: &Publish<'_>,
@@ -379,6 +505,7 @@ impl QueueClient {
         if self.settlements.is_some() && may_have_deduplication_key(message.properties) {
             self.write_settlements(now_ms);
         }
+
         let seq = self.push_command(now_ms, message.payload_len(), |batch| match broadcast {
             Some(number) => batch.broadcast(number, message),
             None => batch.publish(message),
@@ -386,8 +513,10 @@ impl QueueClient {
         self.await_confirm(seq, confirm, now_ms);
     }
 
-    /// Adds a command that the queue confirms or refuses, as it does a publish.
-    pub fn tell(
+    /// Adds a command that the queue confirms or refuses, as it does a publish. `size_hint` is its
+    /// approximate encoded size, and `confirm` the channel and the confirm number to report it
+    /// with.
+    pub fn push_confirmable(
         &mut self,
         command: &Command<'_>,
         size_hint: usize,
@@ -398,49 +527,54 @@ impl QueueClient {
         self.await_confirm(seq, confirm, now_ms);
     }
 
+    /// Records that the command `seq` must be confirmed, if `confirm` names a channel and a confirm
+    /// number.
     #[inline]
     fn await_confirm(&mut self, seq: u64, confirm: Option<(ChannelId, u64)>, now_ms: u64) {
         let Some((channel, tag)) = confirm else {
             return;
         };
-        if let Some(range) = self.unconfirmed.back_mut()
-            && range.channel == channel
-            && range.seq + u64::from(range.len) == seq
-            && range.tag + u64::from(range.len) == tag
-            && range.since_ms == now_ms
-            && range.len < u32::MAX
-        {
-            range.len += 1;
-            return;
-        }
-        self.unconfirmed.push_back(Unconfirmed {
+        let publish = Unconfirmed {
             seq,
             tag,
             len: 1,
             channel,
             since_ms: now_ms,
-        });
+        };
+        match self.unconfirmed.back_mut() {
+            Some(run) if run.is_continued_by(&publish) => run.len += 1,
+            _ => self.unconfirmed.push_back(publish),
+        }
     }
 
     /// Settles a message that was delivered to `consumer`, or to a basic.get if that is 0.
-    /// Settlements with the same outcome are combined into one command. Returns false for a stream:
-    /// the queue is not told, and the settlement only gives the consumer credit.
+    /// Consecutive settlements with the same outcome are combined into one command.
+    ///
+    /// Returns whether the queue will be told. A stream is not: there, a settlement only gives the
+    /// consumer credit.
     pub fn settle(&mut self, outcome: Outcome, message: u64, consumer: u32, now_ms: u64) -> bool {
         if self.is_stream {
-            self.settled(consumer);
+            self.record_stream_settlement(consumer);
             return false;
         }
+
         match &mut self.settlements {
-            Some((kind, messages)) if *kind == outcome => messages.push(message),
+            Some(settlements) if settlements.outcome == outcome => {
+                settlements.messages.push(message);
+            }
             _ => {
                 self.write_settlements(now_ms);
-                self.settlements = Some((outcome, vec![message]));
+                self.settlements = Some(UnwrittenSettlements {
+                    outcome,
+                    messages: vec![message],
+                });
             }
         }
         true
     }
 
-    /// Settles and changes messages, after all earlier settlements.
+    /// Adds a command that settles and changes messages. The queue applies it after all earlier
+    /// settlements.
     pub fn modify(&mut self, modify: queue::Modify, now_ms: u64) {
         self.write_settlements(now_ms);
         let size = prost::Message::encoded_len(&modify);
@@ -448,8 +582,8 @@ impl QueueClient {
             self.push_command(now_ms, size, |batch| batch.push(&Command::Modify(modify)));
     }
 
-    /// Requests a confirm with this confirm number once the queue has applied all settlements so
-    /// far, as for a publish.
+    /// Requests a confirm, as for a publish, once the queue has applied all settlements so far.
+    /// `confirm` is the channel and the confirm number to report it with.
     pub fn confirm_settled(&mut self, confirm: (ChannelId, u64), now_ms: u64) {
         self.write_settlements(now_ms);
         let (channel, tag) = confirm;
@@ -462,52 +596,48 @@ impl QueueClient {
         });
     }
 
-    /// Has the leader commit the settlements so far at once. It defers acknowledgements that
-    /// nothing follows.
+    /// Makes the leader commit the settlements so far without delay. A leader defers
+    /// acknowledgements that no other command follows, so this adds a no-op after them.
     pub fn await_settlements(&mut self, now_ms: u64) {
         self.write_settlements(now_ms);
-        if self.reads.settled_seq + 1 == self.next_seq && self.reads.settled_seq > self.applied {
+        let ends_with_settlement = self.reads.settled_seq + 1 == self.next_seq;
+        if ends_with_settlement && self.reads.settled_seq > self.applied {
             self.push_command(now_ms, 0, |batch| batch.push(&NO_OP));
         }
     }
 
-    /// Adds a request. The queue applies earlier settlements before it.
+    /// Adds a request, whose reply is reported as a [`QueueNotice`] for `channel` and `kind`. The
+    /// queue applies earlier settlements before it.
     pub fn ask(
         &mut self,
         channel: ChannelId,
-        asked: RequestKind,
+        kind: RequestKind,
         command: &Command<'_>,
         now_ms: u64,
     ) {
         self.write_settlements(now_ms);
+
+        let mut get = None;
         if let Command::Attach(attach) = command {
-            let consumer_state = Consumer {
-                next: 1,
-                lost: 0,
-                attached: None,
-                prefetch: attach.prefetch,
-                has_chunks: attach.chunk_bytes > 0,
-                reader: None,
-                credit: Credit::new(attach),
-                is_requeuing: false,
-            };
-            self.consumers.insert(attach.consumer, consumer_state);
+            self.consumers
+                .insert(attach.consumer, Consumer::new(attach));
+        } else if let Command::Cancel(cancel) = command {
+            if cancel.requeue
+                && let Some(consumer) = self.consumers.get_mut(&cancel.consumer)
+            {
+                consumer.is_requeuing = true;
+            }
+        } else if let Command::Get(command) = command {
+            get = Some(*command);
         }
-        if let Command::Cancel(cancel) = command
-            && let Some(consumer_state) = self.consumers.get_mut(&cancel.consumer)
-        {
-            consumer_state.is_requeuing |= cancel.requeue;
+        if matches!(kind, RequestKind::Call(_)) {
+            self.is_registered = true;
         }
-        self.is_registered |= matches!(asked, RequestKind::Call(_));
-        let get = if let Command::Get(get) = command {
-            Some(*get)
-        } else {
-            None
-        };
+
         let seq = self.push_command(now_ms, 0, |batch| batch.push(command));
         self.requests.push_back(PendingRequest {
             seq,
-            asked,
+            kind,
             channel,
             since_ms: now_ms,
             get,
@@ -517,52 +647,60 @@ impl QueueClient {
     /// Tells the queue how many deliveries to a consumer were written to the client's socket.
     #[inline]
     pub fn report_written(&mut self, consumer: u32, written: u64, now_ms: u64) {
-        if let Some(state) = self.consumers.get(&consumer) {
-            let written = queue::Written {
-                consumer,
-                written: written + state.lost,
-            };
-            self.push_command(now_ms, 0, |batch| batch.push(&Command::Written(written)));
-        }
+        let Some(state) = self.consumers.get(&consumer) else {
+            return;
+        };
+        let report = queue::Written {
+            consumer,
+            written: written + state.lost_deliveries,
+        };
+        self.push_command(now_ms, 0, |batch| batch.push(&Command::Written(report)));
     }
 
-    /// Completes the current batch, so that it can be sent.
+    /// Writes pending settlements and grants, and completes the current batch so that it can be
+    /// sent.
     pub fn seal(&mut self, now_ms: u64) {
         self.write_settlements(now_ms);
         self.write_grants(now_ms);
         self.seal_batch(now_ms);
     }
 
+    /// Encodes the current batch, if there is one, and queues it for sending.
     fn seal_batch(&mut self, now_ms: u64) {
+        // The acknowledgement of refusals is not worth a batch of its own.
         if self.refusals_received && self.current_batch.is_some() {
             self.refusals_received = false;
-            let upto = self.applied;
-            self.push_command(now_ms, 0, |batch| {
-                batch.push(&Command::RepliesReceived(queue::RepliesReceived { upto }))
-            });
+            let received = Command::RepliesReceived(queue::RepliesReceived { upto: self.applied });
+            self.push_command(now_ms, 0, |batch| batch.push(&received));
         }
+
         let Some(mut batch) = self.current_batch.take() else {
             return;
         };
         if self.speculates {
             batch.allow_speculation(self.term);
         }
+        // The queue's silence counts only from the moment that it has something to answer.
         if self.unapplied.is_empty() {
             self.progress_ms = now_ms;
         }
-        let last = batch.next_seq() - 1;
-        let first = last + 1 - u64::from(batch.count());
-        assert!(
-            self.unapplied
-                .back()
-                .is_none_or(|before| before.last + 1 == first),
-            "batches have no gaps"
+
+        let last_seq = batch.next_seq() - 1;
+        let first_seq = last_seq + 1 - u64::from(batch.count());
+        if let Some(previous) = self.unapplied.back() {
+            assert_eq!(previous.last_seq + 1, first_seq, "batches have no gaps");
+        }
+        assert_eq!(
+            last_seq + 1,
+            self.next_seq,
+            "the current batch ends with the latest command"
         );
+
         let bytes = batch.finish();
         self.unapplied_bytes += bytes.len();
         self.unapplied.push_back(SealedBatch {
-            first,
-            last,
+            first_seq,
+            last_seq,
             sealed_ms: now_ms,
             sends: 0,
             bytes,
@@ -572,7 +710,7 @@ impl QueueClient {
     /// Whether a sealed batch waits to be sent.
     #[inline]
     pub fn has_unsent(&self) -> bool {
-        self.sent < self.unapplied.len()
+        self.sent_batches < self.unapplied.len()
     }
 
     /// Returns the next batch to send to the leader, if the limits for unanswered batches allow it.
@@ -580,68 +718,89 @@ impl QueueClient {
     /// one, they could overflow the same mailbox each time.
     #[inline]
     pub fn next_send(&mut self) -> Option<Bytes> {
-        let first = self.next_batch()?;
-        let mut joined = Vec::new();
-        let mut len = first.len();
-        while self
-            .unapplied
-            .get(self.sent)
-            .is_some_and(|next| next.sends > 0 && len + next.bytes.len() <= BATCH_BYTES_MAX)
-            && let Some(next) = self.next_batch()
-        {
-            len += next.len();
-            joined.extend_from_slice(&next);
+        let first = self.take_sendable_batch()?;
+
+        let mut following = Vec::new();
+        while let Some(next) = self.unapplied.get(self.sent_batches) {
+            let is_retransmission = next.sends > 0;
+            let joined_len = first.len() + following.len() + next.bytes.len();
+            if !is_retransmission || joined_len > BATCH_BYTES_MAX {
+                break;
+            }
+            let Some(bytes) = self.take_sendable_batch() else {
+                break;
+            };
+            following.extend_from_slice(&bytes);
         }
-        Some(if joined.is_empty() {
-            first
+
+        if following.is_empty() {
+            Some(first)
         } else {
-            [&first[..], &joined].concat().into()
-        })
+            Some([&first[..], &following].concat().into())
+        }
     }
 
+    /// Counts the first unsent batch as sent, and returns its bytes. Returns `None` if there is no
+    /// such batch, or it would exceed a limit on what is in flight.
     #[inline]
-    fn next_batch(&mut self) -> Option<Bytes> {
-        let oldest = self.unapplied.front()?.first;
-        let batch = self.unapplied.get_mut(self.sent)?;
-        let full = self.sent >= if self.has_new_delivery { PACED_BATCHES_MAX } else { SENT_BATCHES_MAX }
-            || self.sent_bytes + batch.bytes.len() > self.credit_bytes
-            // The queue forgets refusals that are older.
-            || batch.last - oldest >= REFUSED_WINDOW;
-        if full && self.sent > 0 {
+    fn take_sendable_batch(&mut self) -> Option<Bytes> {
+        let oldest_seq = self.unapplied.front()?.first_seq;
+        let batch = self.unapplied.get_mut(self.sent_batches)?;
+
+        let batches_max = if self.has_new_delivery {
+            PACED_BATCHES_MAX
+        } else {
+            SENT_BATCHES_MAX
+        };
+        let too_many_batches = self.sent_batches >= batches_max;
+        let too_many_bytes = self.sent_bytes + batch.bytes.len() > self.credit_bytes;
+        // The queue forgets refusals that are further back than this window.
+        let too_many_commands = batch.last_seq - oldest_seq >= REFUSED_WINDOW;
+        // One batch may always be in flight, however large it is.
+        if self.sent_batches > 0 && (too_many_batches || too_many_bytes || too_many_commands) {
             return None;
         }
+
         if batch.sends > 0 {
             Speculation::set_resent(&mut batch.bytes, true);
         }
         self.has_new_delivery = false;
         batch.sends += 1;
-        self.sent += 1;
+        self.sent_batches += 1;
         self.sent_bytes += batch.bytes.len();
         Some(batch.bytes.clone())
     }
 
-    /// Must be called if the `len` bytes that [`QueueClient::next_send`] returned last could not be
-    /// sent.
-    pub fn not_sent(&mut self, mut len: usize) {
+    /// Counts the `len` bytes that [`QueueClient::next_send`] has just returned as unsent again.
+    /// Must be called if they could not be sent.
+    pub fn undo_send(&mut self, mut len: usize) {
+        assert!(
+            len <= self.sent_bytes,
+            "only bytes that count as sent can be taken back"
+        );
         self.sent_bytes -= len;
+
+        // The bytes may be several concatenated batches.
         while len > 0 {
-            self.sent -= 1;
-            self.unapplied[self.sent].sends -= 1;
-            len -= self.unapplied[self.sent].bytes.len();
+            self.sent_batches -= 1;
+            let batch = &mut self.unapplied[self.sent_batches];
+            batch.sends -= 1;
+            len -= batch.bytes.len();
         }
     }
 
-    /// Must be called when the queue has a new leader, or messages between the two nodes may have
-    /// been lost. Sends everything unapplied again, and requests missed deliveries.
+    /// Sends everything unapplied again, and requests missed deliveries. Must be called when the
+    /// queue has a new leader, or messages between the two nodes may have been lost.
     pub fn rewind(&mut self, now_ms: u64) {
         self.repeats = 0;
-        self.give_up_reads(true, now_ms);
-        self.send_again(now_ms);
+        self.give_up_sent_reads(now_ms);
+        self.mark_all_unsent(now_ms);
         self.needs_resync = self.has_use_for_resync();
     }
 
-    fn send_again(&mut self, now_ms: u64) {
-        self.sent = 0;
+    /// Counts all unapplied batches as unsent, so that they are sent again.
+    fn mark_all_unsent(&mut self, now_ms: u64) {
+        self.sent_batches = 0;
         self.sent_bytes = 0;
         self.rewound_ms = now_ms;
     }
@@ -662,54 +821,65 @@ impl QueueClient {
     /// The queue can still apply a publish that was reported as refused here. Its confirm number is
     /// not reported again.
     pub fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {
-        while let Some(range) = self.unconfirmed.front()
-            && now_ms.saturating_sub(range.since_ms) >= timeout_ms
-        {
-            out.push(QueueNotice::Refused(
-                range.channel,
-                NumberRange {
-                    first: range.tag,
-                    len: range.len,
-                },
-                NackCause::Unavailable(self.group),
-            ));
-            self.unconfirmed.pop_front();
-        }
-        if self
-            .reads
-            .pending
-            .first()
-            .is_some_and(|read| now_ms >= read.since_ms + SILENCE_MS)
-        {
-            self.give_up_reads(false, now_ms);
-        }
-        self.requests.retain(|request| {
-            let is_late = now_ms.saturating_sub(request.since_ms) >= timeout_ms;
-            if is_late {
-                out.push(QueueNotice::TimedOut(request.channel, request.asked));
-            }
-            !is_late
-        });
+        self.time_out_publishes(now_ms, timeout_ms, out);
+        self.time_out_reads(now_ms);
+        self.time_out_requests(now_ms, timeout_ms, out);
         self.time_out_allowances(now_ms, timeout_ms, out);
         self.time_out_local_reads(now_ms);
         self.drop_applied();
-        let since_ms = self.progress_ms.max(self.rewound_ms);
-        if self
-            .unapplied
-            .front()
-            .is_some_and(|batch| now_ms >= since_ms.max(batch.sealed_ms) + self.silence_ms())
+        self.retransmit_if_stalled(now_ms);
+    }
+
+    /// Reports the publishes that have waited `timeout_ms` for their confirm as refused.
+    fn time_out_publishes(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {
+        while let Some(run) = self.unconfirmed.front()
+            && now_ms.saturating_sub(run.since_ms) >= timeout_ms
         {
-            let repeats = self.repeats.saturating_add(u8::from(self.sent > 0));
-            // While deliveries arrive, the missed ones need not be requested. But a batch may be
-            // lost all the same.
-            match self.is_silent(since_ms, now_ms) {
-                true => self.rewind(now_ms),
-                false => self.send_again(now_ms),
-            }
-            self.repeats = repeats;
+            out.push(run.unavailable_notice(self.group));
+            self.unconfirmed.pop_front();
         }
     }
 
+    /// Reports and forgets the requests that have waited `timeout_ms` for their reply.
+    fn time_out_requests(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {
+        let is_late =
+            |request: &PendingRequest| now_ms.saturating_sub(request.since_ms) >= timeout_ms;
+        for request in &self.requests {
+            if is_late(request) {
+                out.push(QueueNotice::TimedOut(request.channel, request.kind));
+            }
+        }
+        self.requests.retain(|request| !is_late(request));
+    }
+
+    /// Sends the unapplied batches again if the queue has made no progress on them for too long.
+    fn retransmit_if_stalled(&mut self, now_ms: u64) {
+        let Some(oldest) = self.unapplied.front() else {
+            return;
+        };
+        let waiting_since_ms = self.progress_ms.max(self.rewound_ms);
+        if now_ms < waiting_since_ms.max(oldest.sealed_ms) + self.silence_ms() {
+            return;
+        }
+
+        // The back-off grows only if something was sent, and must survive `rewind`, which resets
+        // it.
+        let repeats = if self.sent_batches > 0 {
+            self.repeats.saturating_add(1)
+        } else {
+            self.repeats
+        };
+        if self.is_silent(waiting_since_ms, now_ms) {
+            self.rewind(now_ms);
+        } else {
+            // While deliveries arrive, the missed ones need not be requested. But a batch may be
+            // lost all the same.
+            self.mark_all_unsent(now_ms);
+        }
+        self.repeats = repeats;
+    }
+
+    /// How long to wait for the queue before repeating something, with exponential back-off.
     fn silence_ms(&self) -> u64 {
         SILENCE_MS << self.repeats.min(DOUBLINGS_MAX)
     }
@@ -719,21 +889,14 @@ impl QueueClient {
     /// but publishes.
     pub fn discard_publishes(&mut self, now_ms: u64, out: &mut Vec<QueueNotice>) {
         self.seal(now_ms);
-        for range in self.unconfirmed.drain(..) {
-            let numbers = NumberRange {
-                first: range.tag,
-                len: range.len,
-            };
-            out.push(QueueNotice::Refused(
-                range.channel,
-                numbers,
-                NackCause::Unavailable(self.group),
-            ));
+        for run in self.unconfirmed.drain(..) {
+            out.push(run.unavailable_notice(self.group));
         }
+
         // Sequence numbers allow no gaps, so each command is replaced by one that has no effect.
         for batch in &mut self.unapplied {
-            let mut writer = BatchWriter::new(self.session, batch.first);
-            for _ in batch.first..=batch.last {
+            let mut writer = BatchWriter::new(self.session, batch.first_seq);
+            for _ in batch.first_seq..=batch.last_seq {
                 writer.push(&NO_OP);
             }
             batch.bytes = writer.finish();
@@ -742,32 +905,30 @@ impl QueueClient {
         self.rewind(now_ms);
     }
 
-    /// Whether the queue should have answered by now. New deliveries extend the time, because an
-    /// answer can be queued behind them.
+    /// Whether an answer that the client has awaited since `since_ms` is overdue. New deliveries
+    /// extend the time by up to [`ARRIVING_MS`], because the answer can be queued behind them.
     fn is_silent(&self, since_ms: u64, now_ms: u64) -> bool {
-        now_ms >= since_ms.max(self.delivered_ms.min(since_ms + ARRIVING_MS)) + self.silence_ms()
+        let last_sign_of_life_ms = self.delivered_ms.clamp(since_ms, since_ms + ARRIVING_MS);
+        now_ms >= last_sign_of_life_ms + self.silence_ms()
     }
 
     /// Ends all pending publishes and requests. Must be called when the queue was deleted, or has
     /// crashed before the session sent anything to it.
     pub fn end(self, has_crashed: bool, out: &mut Vec<QueueNotice>) {
-        for range in self.unconfirmed {
-            let numbers = NumberRange {
-                first: range.tag,
-                len: range.len,
-            };
-            out.push(match has_crashed {
-                true => {
-                    QueueNotice::Refused(range.channel, numbers, NackCause::Unavailable(self.group))
-                }
-                false => QueueNotice::Lost(range.channel, numbers),
-            });
+        for run in self.unconfirmed {
+            if has_crashed {
+                out.push(run.unavailable_notice(self.group));
+            } else {
+                out.push(QueueNotice::Lost(run.channel, run.tags()));
+            }
         }
+
         for request in self.requests.into_iter().chain(self.reads.pending) {
-            out.push(match has_crashed {
-                true => QueueNotice::Crashed(request.channel, request.asked),
-                false => QueueNotice::Ended(request.channel, request.asked),
-            });
+            if has_crashed {
+                out.push(QueueNotice::Crashed(request.channel, request.kind));
+            } else {
+                out.push(QueueNotice::Ended(request.channel, request.kind));
+            }
         }
     }
 
@@ -784,41 +945,48 @@ impl QueueClient {
         !self.is_all_applied() || self.has_requests() || !self.consumers.is_empty()
     }
 
-    /// Adds a command to the current batch and returns its sequence number.
+    /// Lets `push` add a command of about `size_hint` bytes to the current batch, and returns its
+    /// sequence number. Starts a new batch if the current one is full.
     fn push_command(
         &mut self,
         now_ms: u64,
         size_hint: usize,
         push: impl FnOnce(&mut BatchWriter),
     ) -> u64 {
+        // The queue must see the receipt for a delivery before any command about that delivery.
         self.write_receipts(now_ms);
-        if let Some(batch) = &self.current_batch
-            && (batch.len() + size_hint > BATCH_BYTES_MAX || batch.count() >= BATCH_COMMANDS_MAX)
-            && !batch.is_empty()
-        {
-            self.seal_batch(now_ms);
+
+        if let Some(batch) = &self.current_batch {
+            let is_full =
+                batch.len() + size_hint > BATCH_BYTES_MAX || batch.count() >= BATCH_COMMANDS_MAX;
+            if is_full && !batch.is_empty() {
+                self.seal_batch(now_ms);
+            }
         }
         let batch = self.current_batch.get_or_insert_with(|| {
             // Under load, a batch is about as long as the one before it, and growing it would copy
             // it several times.
-            let expected_len = self
+            let previous_len = self
                 .unapplied
                 .back()
-                .map_or(0, |before| before.bytes.len() * 3 / 2);
-            BatchWriter::with_capacity(
-                self.session,
-                self.next_seq,
-                expected_len.min(BATCH_BYTES_MAX),
-            )
+                .map_or(0, |previous| previous.bytes.len());
+            let capacity = (previous_len * 3 / 2).min(BATCH_BYTES_MAX);
+            BatchWriter::with_capacity(self.session, self.next_seq, capacity)
         });
-        push(batch);
+
         let seq = self.next_seq;
+        push(batch);
         self.next_seq = batch.next_seq();
         seq
     }
 
+    /// Adds the collected settlements to the current batch, as one command.
     fn write_settlements(&mut self, now_ms: u64) {
-        let Some((outcome, mut messages)) = self.settlements.take() else {
+        let Some(UnwrittenSettlements {
+            outcome,
+            mut messages,
+        }) = self.settlements.take()
+        else {
             return;
         };
         if !messages.is_sorted() {
@@ -828,33 +996,37 @@ impl QueueClient {
         for message in messages {
             NumberRange::push(&mut ranges, message);
         }
-        self.reads.settled_seq = self.push_command(now_ms, ranges.len() * 12, |batch| {
-            batch.settle(outcome, &ranges)
-        });
+
+        let size = ranges.len() * SETTLED_RANGE_BYTES;
+        self.reads.settled_seq =
+            self.push_command(now_ms, size, |batch| batch.settle(outcome, &ranges));
     }
 
     /// Removes batches that are applied and contain no unanswered request.
     fn drop_applied(&mut self) {
-        while let Some(batch) = self.unapplied.front()
-            && batch.last <= self.applied
-            && self
-                .requests
-                .front()
-                .is_none_or(|request| request.seq > batch.last)
-        {
+        let oldest_request_seq = self.requests.front().map(|request| request.seq);
+        while let Some(batch) = self.unapplied.front() {
+            let is_applied = batch.last_seq <= self.applied;
+            let awaits_reply = oldest_request_seq.is_some_and(|seq| seq <= batch.last_seq);
+            if !is_applied || awaits_reply {
+                break;
+            }
+
             self.unapplied_bytes -= batch.bytes.len();
-            if self.sent > 0 {
-                self.sent -= 1;
+            // After a rewind, an applied batch may count as unsent.
+            if self.sent_batches > 0 {
+                self.sent_batches -= 1;
                 self.sent_bytes -= batch.bytes.len();
             }
             self.unapplied.pop_front();
         }
+
         assert!(
             self.applied < self.next_seq,
             "a queue applies only what the session has sent"
         );
         assert!(
-            self.sent <= self.unapplied.len() && self.sent_bytes <= self.unapplied_bytes,
+            self.sent_batches <= self.unapplied.len() && self.sent_bytes <= self.unapplied_bytes,
             "sent batches are kept"
         );
     }

@@ -11,15 +11,15 @@ use self::like::Like;
 
 pub(crate) mod like;
 
-/// The languages differ in these rules, because they do in RabbitMQ.
+/// The language of a condition. The two differ in a few rules, because they do in RabbitMQ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dialect {
-    /// Values of all types are ordered, numbers may be infinite, and LIKE is false for a value that
-    /// is no text. A wildcard takes any byte but a line feed, because RabbitMQ translates it to `.`
-    /// or `.*` of a regular expression.
+    /// JMS selectors. Values of all types are ordered, numbers may be infinite, and LIKE is false
+    /// for a value that is not a text. A wildcard matches any byte but a line feed, because
+    /// RabbitMQ translates it to `.` or `.*` of a regular expression.
     Jms,
-    /// Only two numbers or two texts are ordered. An infinite number is unknown, and so is LIKE for
-    /// a value that is no text. A wildcard takes any character of UTF-8.
+    /// AMQP 1.0 filters. Only two numbers or two texts are ordered. An infinite number is unknown,
+    /// and so is LIKE for a value that is not a text. A wildcard matches any UTF-8 character.
     Sql,
 }
 
@@ -32,18 +32,21 @@ pub(crate) enum Expression<F> {
     IsNull(Box<Self>),
     And(Box<[Self; 2]>),
     Or(Box<[Self; 2]>),
-    /// Whether a value equals one of the others. An unknown one among the others equals nothing.
+    /// Whether a value equals an element of a list. An unknown element equals nothing.
     In(Box<Self>, Vec<Self>),
     Equal(Box<[Self; 2]>),
-    Ordered(Holds, Box<[Self; 2]>),
+    /// One of `<`, `<=`, `>` and `>=`, with its left and right operand.
+    Ordered(OrderingTest, Box<[Self; 2]>),
     /// A value, and the lower and upper limit that it must be between.
     Between(Box<[Self; 3]>),
+    /// An arithmetic operation, with its left and right operand.
     Calculate(Operator, Box<[Self; 2]>),
     Like(Box<Self>, Like),
     StartsWith(Box<Self>, String),
     EndsWith(Box<Self>, String),
 }
 
+/// An arithmetic operator.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Operator {
     Add,
@@ -66,47 +69,57 @@ pub(crate) enum Scalar<'a> {
     Text(Cow<'a, [u8]>),
 }
 
-/// Whether a comparison is true of two values in this order.
-type Holds = fn(Ordering) -> bool;
+/// Decides a comparison such as `<=`, given how its left operand compares with its right one.
+type OrderingTest = fn(Ordering) -> bool;
 
-pub(crate) const ORDERINGS: [(&str, Holds); 4] = [
+/// The signs of the comparisons by order, each with its test.
+pub(crate) const ORDERINGS: [(&str, OrderingTest); 4] = [
     ("<", Ordering::is_lt),
     ("<=", Ordering::is_le),
     (">", Ordering::is_gt),
     (">=", Ordering::is_ge),
 ];
 
-/// A piece of an evaluation's work.
+/// A unit of work that an evaluation charges to its limit.
 pub(crate) enum Cost {
-    /// An operator or an operand.
+    /// Evaluating an operator or an operand.
     Step,
     /// Comparing this many bytes.
     Text(usize),
-    /// [`like::STEPS`] steps of matching a pattern.
+    /// [`like::STEPS_PER_CHARGE`] steps of matching a pattern.
     Like,
 }
 
 /// The comparison of one message with conditions. A language supplies the message's fields and
 /// limits the work.
 pub(crate) trait Evaluation<'a, F: 'a> {
+    /// The language whose rules apply.
     const DIALECT: Dialect;
 
-    /// `None` if the field is missing, or of a type that conditions do not know.
+    /// Looks up a field of the message. Returns `None` if it is missing, or of a type that
+    /// conditions do not know.
     fn field(&self, field: &F) -> Option<Scalar<'a>>;
 
-    /// Counts work. `None` if the evaluation must stop; its result is then meaningless.
+    /// Counts work. Returns `None` if the limit is exceeded: the evaluation must then stop, and its
+    /// result is meaningless.
     fn charge(&self, cost: Cost) -> Option<()>;
 
-    /// `None` means unknown.
-    fn truth(&self, expression: &'a Expression<F>) -> Option<bool> {
-        let Scalar::Bool(truth) = self.value(expression)? else {
+    /// Whether the message fulfils `condition`, which must be true and not just unknown.
+    fn is_true(&self, condition: &'a Expression<F>) -> bool {
+        self.evaluate_bool(condition) == Some(true)
+    }
+
+    /// Evaluates a condition. Returns `None` if it is unknown, or its value is not a boolean.
+    fn evaluate_bool(&self, expression: &'a Expression<F>) -> Option<bool> {
+        let Scalar::Bool(truth) = self.evaluate(expression)? else {
             return None;
         };
         Some(truth)
     }
 
-    /// `None` if a field is missing, or an operand has the wrong type.
-    fn value(&self, expression: &'a Expression<F>) -> Option<Scalar<'a>> {
+    /// Evaluates an expression. Returns `None` if its value is unknown: a field is missing, or an
+    /// operand has the wrong type.
+    fn evaluate(&self, expression: &'a Expression<F>) -> Option<Scalar<'a>> {
         self.charge(Cost::Step)?;
         let truth = match expression {
             Expression::Constant(Scalar::Text(text)) => {
@@ -114,75 +127,113 @@ pub(crate) trait Evaluation<'a, F: 'a> {
             }
             Expression::Constant(constant) => return Some(constant.clone()),
             Expression::Field(field) => return self.field(field),
-            Expression::Calculate(operator, of) => {
-                let result = operator.apply(&self.value(&of[0])?, &self.value(&of[1])?);
-                return result.filter(|result| {
-                    Self::DIALECT == Dialect::Jms || result.as_float().is_some_and(f64::is_finite)
-                });
+            Expression::Calculate(operator, operands) => {
+                return self.calculate(*operator, operands);
             }
-            Expression::Not(of) => !self.truth(of)?,
-            Expression::IsNull(of) => self.value(of).is_none(),
-            Expression::And(of) => self.decided_by(false, of)?,
-            Expression::Or(of) => self.decided_by(true, of)?,
-            Expression::In(of, list) => {
-                let value = self.value(of)?;
-                let mut others = list.iter().filter_map(|other| self.value(other));
-                others.any(|other| self.is_equal(&value, &other))
+            Expression::Not(operand) => !self.evaluate_bool(operand)?,
+            Expression::IsNull(operand) => self.evaluate(operand).is_none(),
+            Expression::And(operands) => self.short_circuit(false, operands)?,
+            Expression::Or(operands) => self.short_circuit(true, operands)?,
+            Expression::In(operand, list) => {
+                let value = self.evaluate(operand)?;
+                let mut elements = list.iter().filter_map(|element| self.evaluate(element));
+                elements.any(|element| self.is_equal(&value, &element))
             }
-            Expression::Equal(of) => self.is_equal(&self.value(&of[0])?, &self.value(&of[1])?),
-            Expression::Ordered(holds, of) => self
-                .order(&self.value(&of[0])?, &self.value(&of[1])?)
-                .is_some_and(holds),
-            Expression::Between(of) => {
-                let value = self.value(&of[0])?;
-                let from = self.value(&of[1])?;
-                let to = self.value(&of[2])?;
-                [from, value, to]
-                    .is_sorted_by(|low, high| self.order(low, high).is_some_and(Ordering::is_le))
+            Expression::Equal(operands) => {
+                let (left, right) = self.evaluate_both(operands)?;
+                self.is_equal(&left, &right)
             }
-            Expression::Like(of, pattern) => match self.value(of)? {
+            Expression::Ordered(test, operands) => {
+                let (left, right) = self.evaluate_both(operands)?;
+                self.compare(&left, &right).is_some_and(test)
+            }
+            Expression::Between(operands) => {
+                let [value, low, high] = &**operands;
+                let value = self.evaluate(value)?;
+                let low = self.evaluate(low)?;
+                let high = self.evaluate(high)?;
+                self.compare(&low, &value).is_some_and(Ordering::is_le)
+                    && self.compare(&value, &high).is_some_and(Ordering::is_le)
+            }
+            Expression::Like(operand, pattern) => match self.evaluate(operand)? {
                 Scalar::Text(text) => pattern.matches(&text, || self.charge(Cost::Like).is_some()),
                 _ if Self::DIALECT == Dialect::Jms => false,
                 _ => return None,
             },
-            Expression::StartsWith(of, prefix) => {
-                self.text(of, prefix.len())?.starts_with(prefix.as_bytes())
+            Expression::StartsWith(operand, prefix) => {
+                let text = self.evaluate_text(operand, prefix.len())?;
+                text.starts_with(prefix.as_bytes())
             }
-            Expression::EndsWith(of, suffix) => {
-                self.text(of, suffix.len())?.ends_with(suffix.as_bytes())
+            Expression::EndsWith(operand, suffix) => {
+                let text = self.evaluate_text(operand, suffix.len())?;
+                text.ends_with(suffix.as_bytes())
             }
         };
         Some(Scalar::Bool(truth))
     }
 
-    /// Evaluates a text of which `compared` bytes will be compared.
-    fn text(&self, expression: &'a Expression<F>, compared: usize) -> Option<Cow<'a, [u8]>> {
-        self.charge(Cost::Text(compared))?;
-        let Scalar::Text(text) = self.value(expression)? else {
+    /// Evaluates the left and then the right operand. Returns `None` as soon as one is unknown.
+    fn evaluate_both(
+        &self,
+        [left, right]: &'a [Expression<F>; 2],
+    ) -> Option<(Scalar<'a>, Scalar<'a>)> {
+        Some((self.evaluate(left)?, self.evaluate(right)?))
+    }
+
+    /// Evaluates an expression that must be a text, and charges for comparing `compared_len` bytes
+    /// of it.
+    fn evaluate_text(
+        &self,
+        expression: &'a Expression<F>,
+        compared_len: usize,
+    ) -> Option<Cow<'a, [u8]>> {
+        self.charge(Cost::Text(compared_len))?;
+        let Scalar::Text(text) = self.evaluate(expression)? else {
             return None;
         };
         Some(text)
     }
 
-    /// Evaluates AND or OR: one operand with the `decisive` value is enough, even if the other is
-    /// unknown.
-    fn decided_by(&self, decisive: bool, [one, other]: &'a [Expression<F>; 2]) -> Option<bool> {
-        let first = self.truth(one);
-        if first == Some(decisive) || self.truth(other)? == decisive {
-            return Some(decisive);
+    /// Evaluates an arithmetic operation. In SQL filters, a result that is not finite is unknown.
+    fn calculate(
+        &self,
+        operator: Operator,
+        operands: &'a [Expression<F>; 2],
+    ) -> Option<Scalar<'a>> {
+        let (left, right) = self.evaluate_both(operands)?;
+        let result = operator.apply(&left, &right)?;
+        let is_finite = result.as_float().is_some_and(f64::is_finite);
+        if Self::DIALECT == Dialect::Sql && !is_finite {
+            return None;
         }
-        first
+        Some(result)
     }
 
+    /// Evaluates AND (`decisive` is false) or OR (`decisive` is true). One operand with the
+    /// decisive value decides the result, even if the other is unknown.
+    fn short_circuit(&self, decisive: bool, [left, right]: &'a [Expression<F>; 2]) -> Option<bool> {
+        let left = self.evaluate_bool(left);
+        if left == Some(decisive) {
+            return Some(decisive);
+        }
+        let right = self.evaluate_bool(right)?;
+        if right == decisive {
+            return Some(decisive);
+        }
+        left
+    }
+
+    /// Whether two values are equal. Booleans can be equal even in a dialect that does not order
+    /// them.
     fn is_equal(&self, one: &Scalar<'_>, other: &Scalar<'_>) -> bool {
         match (one, other) {
             (Scalar::Bool(one), Scalar::Bool(other)) => one == other,
-            _ => self.order(one, other) == Some(Ordering::Equal),
+            _ => self.compare(one, other) == Some(Ordering::Equal),
         }
     }
 
-    /// `None` if the dialect does not order these values, or one is NaN.
-    fn order(&self, one: &Scalar<'_>, other: &Scalar<'_>) -> Option<Ordering> {
+    /// Orders two values. Returns `None` if the dialect does not order their types, or one is NaN.
+    fn compare(&self, one: &Scalar<'_>, other: &Scalar<'_>) -> Option<Ordering> {
         match (one, other) {
             (Scalar::Integer(one), Scalar::Integer(other)) => Some(one.cmp(other)),
             (Scalar::Text(one), Scalar::Text(other)) => {
@@ -196,31 +247,42 @@ pub(crate) trait Evaluation<'a, F: 'a> {
 }
 
 impl Operator {
-    /// A quotient is a floating-point number, and so is an integer result of more than 128 bits.
-    fn apply(self, one: &Scalar<'_>, other: &Scalar<'_>) -> Option<Scalar<'static>> {
-        let exact = |operation: fn(i128, i128) -> Option<i128>| match (one, other) {
-            (Scalar::Integer(one), Scalar::Integer(other)) => {
-                operation(*one, *other).map(Scalar::Integer)
+    /// Applies the operator to two numbers. Two integers give an integer, unless they are divided
+    /// or the result has more than 128 bits. Returns `None` if an operand is not a number, and for
+    /// a remainder that is no integer.
+    fn apply(self, left: &Scalar<'_>, right: &Scalar<'_>) -> Option<Scalar<'static>> {
+        if let (Scalar::Integer(left), Scalar::Integer(right)) = (left, right) {
+            let exact_result = match self {
+                Self::Add => left.checked_add(*right),
+                Self::Subtract => left.checked_sub(*right),
+                Self::Multiply => left.checked_mul(*right),
+                Self::Remainder => left.checked_rem(*right),
+                Self::Divide => None,
+            };
+            if let Some(result) = exact_result {
+                return Some(Scalar::Integer(result));
             }
-            _ => None,
-        };
-        let left = one.as_float()?;
-        let right = other.as_float()?;
+        }
+
+        let left = left.as_float()?;
+        let right = right.as_float()?;
         match self {
-            Self::Add => exact(i128::checked_add).or(Some(Scalar::Float(left + right))),
-            Self::Subtract => exact(i128::checked_sub).or(Some(Scalar::Float(left - right))),
-            Self::Multiply => exact(i128::checked_mul).or(Some(Scalar::Float(left * right))),
+            Self::Add => Some(Scalar::Float(left + right)),
+            Self::Subtract => Some(Scalar::Float(left - right)),
+            Self::Multiply => Some(Scalar::Float(left * right)),
             Self::Divide => Some(Scalar::Float(left / right)),
-            Self::Remainder => exact(i128::checked_rem),
+            Self::Remainder => None,
         }
     }
 }
 
 impl Scalar<'_> {
+    /// Wraps a floating-point number. Returns `None` if it is infinite or NaN.
     pub(crate) fn finite(number: f64) -> Option<Self> {
         number.is_finite().then_some(Self::Float(number))
     }
 
+    /// The value as a floating-point number, if it is a number of either kind.
     fn as_float(&self) -> Option<f64> {
         match self {
             Self::Integer(number) => Some(*number as f64),
@@ -229,6 +291,7 @@ impl Scalar<'_> {
         }
     }
 
+    /// Copies a borrowed text, so that the value can outlive its source.
     pub(crate) fn into_owned(self) -> Scalar<'static> {
         match self {
             Self::Bool(truth) => Scalar::Bool(truth),

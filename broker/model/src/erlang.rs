@@ -3,25 +3,54 @@
 
 use std::fmt;
 
-/// How deep terms may be nested in a selector, as in RabbitMQ, and in an operator's code.
+/// How deep terms may be nested in a selector, as in RabbitMQ.
 const SELECTOR_DEPTH_MAX: usize = 16;
+/// How deep terms may be nested in an operator's code.
 const CODE_DEPTH_MAX: usize = 48;
 
-/// A term, or a call, which is not evaluated here.
+/// An Erlang term, or a function call, which is not evaluated here.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Term {
+    /// A constant name: `ok` or `'x-y'`.
     Atom(String),
+    /// A whole number.
     Integer(i64),
+    /// A floating-point number.
     Float(f64),
-    /// `"text"` or `<<"text">>`.
+    /// A string or a binary: `"text"` or `<<"text">>`.
     Text(Vec<u8>),
-    /// Also a map, as a list of pairs.
+    /// A list, `[a, b]`. A map is read as a list of pairs.
     List(Vec<Term>),
+    /// A tuple, `{a, b}`.
     Tuple(Vec<Term>),
+    /// A function call, `module:function(a, b)`.
     Call {
+        /// The function's name, with its module if that was written.
         function: String,
+        /// The terms in the parentheses.
         arguments: Vec<Term>,
     },
+}
+
+/// Why a text is not an Erlang term. Clients see the message for an invalid JMS selector.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SyntaxError {
+    #[error("there is more than one term")]
+    TrailingInput,
+    #[error("{0} is missing")]
+    MissingToken(&'static str),
+    #[error("it is nested too deep")]
+    TooDeep,
+    #[error("it ends too early")]
+    Truncated,
+    #[error("a number cannot be read")]
+    InvalidNumber,
+    #[error("an unexpected character")]
+    UnexpectedCharacter,
+    #[error("a quote is not closed")]
+    UnclosedQuote,
+    #[error(transparent)]
+    InvalidUtf8(#[from] std::string::FromUtf8Error),
 }
 
 impl Term {
@@ -34,7 +63,7 @@ impl Term {
         }
     }
 
-    /// The parts of a tuple. Anything else has none.
+    /// The elements of a tuple; empty for any other term.
     pub fn parts(&self) -> &[Self] {
         if let Self::Tuple(parts) = self {
             parts
@@ -47,276 +76,332 @@ impl Term {
 /// Writes the term so that [`parse`] reads it again.
 impl fmt::Display for Term {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let joined = |terms: &[Self]| {
-            terms
-                .iter()
-                .map(Self::to_string)
-                .collect::<Vec<_>>()
-                .join(", ")
-        };
-        let escaped = |text: &str, quote: char| {
-            text.replace('\\', r"\\")
-                .replace(quote, &format!("\\{quote}"))
-        };
-        let is_bare = |name: &str| {
-            Reader {
-                rest: name.as_bytes(),
-                is_code: true,
-            }
-            .atom()
-            .as_deref()
-                == Ok(name)
-        };
         match self {
-            Self::Atom(name) if is_bare(name) => f.write_str(name),
-            Self::Atom(name) => write!(f, "'{}'", escaped(name, '\'')),
+            Self::Atom(name) if !needs_quotes(name) => f.write_str(name),
+            Self::Atom(name) => write!(f, "'{}'", escape(name, '\'')),
             Self::Integer(number) => write!(f, "{number}"),
             Self::Float(number) => write!(f, "{number:?}"),
-            Self::Text(text) => write!(f, "\"{}\"", escaped(&String::from_utf8_lossy(text), '"')),
-            Self::List(items) => write!(f, "[{}]", joined(items)),
-            Self::Tuple(parts) => write!(f, "{{{}}}", joined(parts)),
+            Self::Text(text) => write!(f, "\"{}\"", escape(&String::from_utf8_lossy(text), '"')),
+            Self::List(items) => write!(f, "[{}]", join(items)),
+            Self::Tuple(parts) => write!(f, "{{{}}}", join(parts)),
             Self::Call {
                 function,
                 arguments,
-            } => write!(f, "{function}({})", joined(arguments)),
+            } => write!(f, "{function}({})", join(arguments)),
         }
     }
 }
 
-/// Reads an operator's terms, which are separated by commas and end with a dot. The error is the
-/// offset of anything else.
+/// Formats terms with commas between them.
+fn join(terms: &[Term]) -> String {
+    let texts: Vec<_> = terms.iter().map(Term::to_string).collect();
+    texts.join(", ")
+}
+
+/// Puts a backslash before each backslash and each `quote` in `text`.
+fn escape(text: &str, quote: char) -> String {
+    text.replace('\\', r"\\")
+        .replace(quote, &format!("\\{quote}"))
+}
+
+/// Whether an atom must be written in quotes to be read back as the same atom.
+fn needs_quotes(name: &str) -> bool {
+    let mut parser = Parser {
+        input: name.as_bytes(),
+        is_code: true,
+    };
+    parser.parse_atom().as_deref() != Ok(name)
+}
+
+/// Parses an operator's code: terms that are separated by commas and end with a dot.
+///
+/// # Errors
+///
+/// The byte offset in `code` at which it stops being such a sequence of terms.
 pub fn parse(code: &str) -> Result<Vec<Term>, usize> {
     let code = code.trim_end();
     let code = code.strip_suffix('.').ok_or(code.len())?;
-    let mut reader = Reader {
-        rest: code.as_bytes(),
+    let mut parser = Parser {
+        input: code.as_bytes(),
         is_code: true,
     };
-    let terms = reader.sequence(CODE_DEPTH_MAX).ok();
-    let left = reader.skip_blanks().len();
-    terms.filter(|_| left == 0).ok_or(code.len() - left)
-}
 
-/// Reads the one term of a selector. The full stop after it is optional.
-pub(crate) fn parse_selector(text: &[u8]) -> Result<Term, String> {
-    let mut reader = Reader {
-        rest: text,
-        is_code: false,
-    };
-    let term = reader.term(SELECTOR_DEPTH_MAX)?;
-    reader.take(".");
-    if reader.skip_blanks().is_empty() {
-        Ok(term)
-    } else {
-        Err("there is more than one term".into())
+    let result = parser.parse_sequence(CODE_DEPTH_MAX);
+    let unparsed_len = parser.skip_blanks().len();
+    match result {
+        Ok(terms) if unparsed_len == 0 => Ok(terms),
+        _ => Err(code.len() - unparsed_len),
     }
 }
 
-/// The code without its comments, which begin with a `%` outside of quotes. All lines stay.
-pub fn without_comments(code: &str) -> String {
-    let mut quote = None;
-    let mut is_escaped = false;
-    let mut is_comment = false;
-    let is_code = |c: &char| {
-        match (*c, quote) {
-            ('\n', None) => is_comment = false,
-            _ if is_comment || std::mem::take(&mut is_escaped) => {}
-            ('%', None) => is_comment = true,
-            ('"' | '\'', None) => quote = Some(*c),
-            ('\\', Some(_)) => is_escaped = true,
-            (c, Some(open)) if c == open => quote = None,
-            _ => {}
-        }
-        !is_comment
+/// Parses the one term of a JMS selector. The dot after it is optional.
+pub(crate) fn parse_selector(text: &[u8]) -> Result<Term, SyntaxError> {
+    let mut parser = Parser {
+        input: text,
+        is_code: false,
     };
-    code.chars().filter(is_code).collect()
+    let term = parser.parse_term(SELECTOR_DEPTH_MAX)?;
+    parser.accept(".");
+    if parser.skip_blanks().is_empty() {
+        Ok(term)
+    } else {
+        Err(SyntaxError::TrailingInput)
+    }
 }
 
-struct Reader<'a> {
-    rest: &'a [u8],
-    /// An operator's code may also have calls, maps, bit strings and more forms of numbers.
+/// Removes the comments, which begin with a `%` outside of quotes. Line breaks stay, so line
+/// numbers do not change.
+pub fn without_comments(code: &str) -> String {
+    #[derive(Clone, Copy, PartialEq)]
+    enum State {
+        Code,
+        Comment,
+        /// In a string or an atom that this quote character has opened.
+        Quoted(char),
+        /// After a backslash between such quotes.
+        Escaped(char),
+    }
+
+    let mut state = State::Code;
+    let mut result = String::new();
+    for character in code.chars() {
+        state = match (state, character) {
+            (State::Code, '%') => State::Comment,
+            (State::Code, '"' | '\'') => State::Quoted(character),
+            (State::Comment, '\n') => State::Code,
+            (State::Quoted(quote), '\\') => State::Escaped(quote),
+            (State::Quoted(quote), _) if character == quote => State::Code,
+            (State::Escaped(quote), _) => State::Quoted(quote),
+            _ => state,
+        };
+        if state != State::Comment {
+            result.push(character);
+        }
+    }
+    result
+}
+
+/// A recursive-descent parser. A `depth` parameter says how many more levels of brackets may open.
+struct Parser<'a> {
+    /// The text that is not parsed yet.
+    input: &'a [u8],
+    /// Whether the text is an operator's code, not a selector. Code may also have calls, maps, bit
+    /// strings and more forms of numbers.
     is_code: bool,
 }
 
-impl<'a> Reader<'a> {
-    /// Returns what follows the blanks. Code that was copied from a web page may have no-break
-    /// spaces.
+impl<'a> Parser<'a> {
+    /// Consumes white space, and returns the input after it.
     fn skip_blanks(&mut self) -> &'a [u8] {
-        self.rest = self.rest.trim_ascii_start();
-        while let Some(rest) = self
-            .rest
-            .strip_prefix("\u{a0}".as_bytes())
-            .filter(|_| self.is_code)
+        // Code that was copied from a web page may have these.
+        const NO_BREAK_SPACE: &[u8] = "\u{a0}".as_bytes();
+
+        self.input = self.input.trim_ascii_start();
+        while self.is_code
+            && let Some(after_space) = self.input.strip_prefix(NO_BREAK_SPACE)
         {
-            self.rest = rest.trim_ascii_start();
+            self.input = after_space.trim_ascii_start();
         }
-        self.rest
+        self.input
     }
 
-    /// Consumes the token if it comes next; returns whether it did.
-    fn take(&mut self, token: &str) -> bool {
-        self.skip_blanks()
-            .strip_prefix(token.as_bytes())
-            .inspect(|rest| self.rest = rest)
-            .is_some()
+    /// Consumes white space, and then `token` if it comes next. Returns whether it came.
+    fn accept(&mut self, token: &str) -> bool {
+        let Some(after_token) = self.skip_blanks().strip_prefix(token.as_bytes()) else {
+            return false;
+        };
+        self.input = after_token;
+        true
     }
 
-    fn expect(&mut self, token: &str) -> Result<(), String> {
-        if self.take(token) {
+    /// Consumes `token`, and fails if something else comes next.
+    fn expect(&mut self, token: &'static str) -> Result<(), SyntaxError> {
+        if self.accept(token) {
             Ok(())
         } else {
-            Err(format!("{token} is missing"))
+            Err(SyntaxError::MissingToken(token))
         }
     }
 
-    fn take_while(&mut self, is_part: impl Fn(&u8) -> bool) -> String {
-        let (part, rest) = self
-            .rest
-            .split_at(self.rest.iter().take_while(|byte| is_part(byte)).count());
-        self.rest = rest;
-        String::from_utf8_lossy(part).into_owned()
+    /// Consumes the leading bytes that fulfil `predicate`, and returns them as text.
+    fn take_while(&mut self, predicate: impl Fn(&u8) -> bool) -> String {
+        let len = self.input.iter().take_while(|byte| predicate(byte)).count();
+        let text = String::from_utf8_lossy(&self.input[..len]).into_owned();
+        self.input = &self.input[len..];
+        text
     }
 
-    /// One or more terms with commas between them. Each may contain `depth` more levels.
-    fn sequence(&mut self, depth: usize) -> Result<Vec<Term>, String> {
+    /// Parses one or more terms with commas between them. A map's `key => value` becomes a tuple.
+    fn parse_sequence(&mut self, depth: usize) -> Result<Vec<Term>, SyntaxError> {
         let mut terms = Vec::new();
-        while terms.is_empty() || self.take(",") {
-            let term = self.term(depth)?;
-            terms.push(if self.is_code && self.take("=>") {
-                Term::Tuple(vec![term, self.term(depth)?])
+        loop {
+            let term = self.parse_term(depth)?;
+            if self.is_code && self.accept("=>") {
+                let value = self.parse_term(depth)?;
+                terms.push(Term::Tuple(vec![term, value]));
             } else {
-                term
-            });
+                terms.push(term);
+            }
+
+            if !self.accept(",") {
+                return Ok(terms);
+            }
         }
+    }
+
+    /// Parses the terms after an opening bracket, and consumes the `closing` one.
+    fn parse_items(
+        &mut self,
+        closing: &'static str,
+        depth: usize,
+    ) -> Result<Vec<Term>, SyntaxError> {
+        if self.accept(closing) {
+            return Ok(Vec::new());
+        }
+        let depth = depth.checked_sub(1).ok_or(SyntaxError::TooDeep)?;
+        let terms = self.parse_sequence(depth)?;
+        self.expect(closing)?;
         Ok(terms)
     }
 
-    /// The terms up to a closing bracket, which is consumed.
-    fn items(&mut self, end: &str, depth: usize) -> Result<Vec<Term>, String> {
-        if self.take(end) {
-            return Ok(Vec::new());
-        }
-        let terms = self.sequence(depth.checked_sub(1).ok_or("it is nested too deep")?)?;
-        self.expect(end).map(|()| terms)
-    }
-
-    fn term(&mut self, depth: usize) -> Result<Term, String> {
-        match self.skip_blanks().first().ok_or("it ends too early")? {
-            _ if self.take("{") => self.items("}", depth).map(Term::Tuple),
-            _ if self.take("[") => self.items("]", depth).map(Term::List),
-            _ if self.is_code && self.take("#{") => self.items("}", depth).map(Term::List),
-            _ if self.take("<<") => self
-                .binary()
-                .and_then(|term| self.expect(">>").map(|()| term)),
-            _ if self.take("\"") => self.quoted(b'"').map(Term::Text),
-            b'0'..=b'9' | b'-' | b'+' => self
-                .number()
-                .ok_or_else(|| "a number cannot be read".into()),
-            _ if self.is_code => self.atom_or_call(depth),
-            _ => self.atom().map(Term::Atom),
+    /// Parses one term of any type.
+    fn parse_term(&mut self, depth: usize) -> Result<Term, SyntaxError> {
+        let first_byte = *self.skip_blanks().first().ok_or(SyntaxError::Truncated)?;
+        if self.accept("{") {
+            self.parse_items("}", depth).map(Term::Tuple)
+        } else if self.accept("[") {
+            self.parse_items("]", depth).map(Term::List)
+        } else if self.is_code && self.accept("#{") {
+            self.parse_items("}", depth).map(Term::List)
+        } else if self.accept("<<") {
+            let binary = self.parse_binary()?;
+            self.expect(">>")?;
+            Ok(binary)
+        } else if self.accept("\"") {
+            self.parse_quoted(b'"').map(Term::Text)
+        } else if matches!(first_byte, b'0'..=b'9' | b'-' | b'+') {
+            self.parse_number().ok_or(SyntaxError::InvalidNumber)
+        } else if self.is_code {
+            self.parse_atom_or_call(depth)
+        } else {
+            self.parse_atom().map(Term::Atom)
         }
     }
 
-    fn binary(&mut self) -> Result<Term, String> {
+    /// Parses what stands between `<<` and `>>`.
+    fn parse_binary(&mut self) -> Result<Term, SyntaxError> {
         // A binary of numbers, as raw socket options have. It is not evaluated, so it must not pass
         // for a text.
         if self.is_code && self.skip_blanks().first().is_some_and(u8::is_ascii_digit) {
             let bits = Term::Text(self.take_while(|byte| *byte != b'>').into());
-            return Ok(Term::List(vec![Term::Tuple(vec![
-                Term::Atom("bits".into()),
-                bits,
-            ])]));
+            let tagged_bits = Term::Tuple(vec![Term::Atom("bits".into()), bits]);
+            return Ok(Term::List(vec![tagged_bits]));
         }
-        let text = if self.take("\"") {
-            self.quoted(b'"')?
+
+        let text = if self.accept("\"") {
+            self.parse_quoted(b'"')?
         } else {
             Vec::new()
         };
-        self.take("/utf8");
+        self.accept("/utf8");
         Ok(Term::Text(text))
     }
 
-    fn number(&mut self) -> Option<Term> {
-        if self.is_code && self.take("16#") {
-            return i64::from_str_radix(&self.take_while(u8::is_ascii_hexdigit), 16)
-                .ok()
-                .map(Term::Integer);
+    /// Parses an integer or a float. Code may also have `16#FF` and `1_000`.
+    fn parse_number(&mut self) -> Option<Term> {
+        if self.is_code && self.accept("16#") {
+            let digits = self.take_while(u8::is_ascii_hexdigit);
+            return i64::from_str_radix(&digits, 16).ok().map(Term::Integer);
         }
-        let mut text = if self.take("-") { "-" } else { "" }.to_owned();
-        self.take("+");
+
+        let mut text = String::new();
+        if self.accept("-") {
+            text.push('-');
+        }
+        self.accept("+");
         self.skip_blanks();
+
         let digits: &[u8] = if self.is_code {
             b"0123456789_e"
         } else {
             b"0123456789"
         };
         text += &self.take_while(|byte| digits.contains(byte));
-        // A full stop without a following digit ends the term.
-        if matches!(self.rest, [b'.', b'0'..=b'9', ..]) && self.take(".") {
-            text = format!(
-                "{text}.{}",
-                self.take_while(|byte| digits.contains(byte) || b"eE-+".contains(byte))
-            );
+        // A dot without a following digit ends the term.
+        if matches!(self.input, [b'.', b'0'..=b'9', ..]) {
+            self.accept(".");
+            text.push('.');
+            text += &self.take_while(|byte| digits.contains(byte) || b"eE-+".contains(byte));
         }
+
         let text = text.replace('_', "");
-        text.parse()
-            .map(Term::Integer)
-            .or_else(|_| text.parse().map(Term::Float))
-            .ok()
+        match text.parse() {
+            Ok(integer) => Some(Term::Integer(integer)),
+            Err(_) => text.parse().ok().map(Term::Float),
+        }
     }
 
-    fn atom_or_call(&mut self, depth: usize) -> Result<Term, String> {
-        let mut name = self.atom()?;
-        if self.take(":") {
-            name = format!("{name}:{}", self.atom()?);
+    /// Parses `atom`, `function(...)` or `module:function(...)`.
+    fn parse_atom_or_call(&mut self, depth: usize) -> Result<Term, SyntaxError> {
+        let mut name = self.parse_atom()?;
+        if self.accept(":") {
+            name = format!("{name}:{}", self.parse_atom()?);
         }
-        if !name.contains(':') && !self.skip_blanks().starts_with(b"(") {
+
+        let is_call = name.contains(':') || self.skip_blanks().starts_with(b"(");
+        if !is_call {
             return Ok(Term::Atom(name));
         }
         self.expect("(")?;
         Ok(Term::Call {
             function: name,
-            arguments: self.items(")", depth)?,
+            arguments: self.parse_items(")", depth)?,
         })
     }
 
-    /// Accepts only atoms: a name that begins with a capital letter is a variable.
-    fn atom(&mut self) -> Result<String, String> {
-        match self.skip_blanks() {
-            [b'a'..=b'z', ..] => {
-                Ok(self.take_while(|byte| byte.is_ascii_alphanumeric() || b"_@".contains(byte)))
-            }
-            _ if self.take("'") => {
-                String::from_utf8(self.quoted(b'\'')?).map_err(|error| error.to_string())
-            }
-            _ => Err("an unexpected character".into()),
+    /// Parses an atom, with or without quotes. A name that begins with a capital letter is a
+    /// variable, and is refused.
+    fn parse_atom(&mut self) -> Result<String, SyntaxError> {
+        if self
+            .skip_blanks()
+            .first()
+            .is_some_and(u8::is_ascii_lowercase)
+        {
+            Ok(self.take_while(|byte| byte.is_ascii_alphanumeric() || b"_@".contains(byte)))
+        } else if self.accept("'") {
+            Ok(String::from_utf8(self.parse_quoted(b'\'')?)?)
+        } else {
+            Err(SyntaxError::UnexpectedCharacter)
         }
     }
 
-    /// The text up to the closing quote, which is consumed. A backslash escapes the next character.
-    fn quoted(&mut self, quote: u8) -> Result<Vec<u8>, String> {
+    /// Parses the text after an opening `quote`, and consumes the closing one. A backslash escapes
+    /// the next character.
+    fn parse_quoted(&mut self, quote: u8) -> Result<Vec<u8>, SyntaxError> {
         let mut text = Vec::new();
-        let mut bytes = self.rest.iter();
+        let mut bytes = self.input.iter();
         while let Some(&byte) = bytes.next() {
-            match byte {
-                b'\\' => text.extend(bytes.next().map(|&escaped| match escaped {
-                    b'n' => b'\n',
-                    b't' => b'\t',
-                    b'r' => b'\r',
-                    _ => escaped,
-                })),
-                _ if byte == quote => {
-                    self.rest = bytes.as_slice();
-                    // Strings that follow each other are one.
-                    if !(self.is_code && quote == b'"' && self.take("\"")) {
-                        return Ok(text);
-                    }
-                    bytes = self.rest.iter();
+            if byte == b'\\' {
+                match bytes.next() {
+                    Some(b'n') => text.push(b'\n'),
+                    Some(b't') => text.push(b'\t'),
+                    Some(b'r') => text.push(b'\r'),
+                    Some(&literal) => text.push(literal),
+                    None => break,
                 }
-                _ => text.push(byte),
+            } else if byte == quote {
+                self.input = bytes.as_slice();
+                // In code, adjacent strings are concatenated.
+                let is_continued = self.is_code && quote == b'"' && self.accept("\"");
+                if !is_continued {
+                    return Ok(text);
+                }
+                bytes = self.input.iter();
+            } else {
+                text.push(byte);
             }
         }
-        Err("a quote is not closed".into())
+        Err(SyntaxError::UnclosedQuote)
     }
 }
 

@@ -45,12 +45,19 @@ mod work;
 /// The type of an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
+    /// Routes to the bindings whose key equals the routing key.
     Direct,
+    /// Routes to all bindings.
     Fanout,
+    /// Routes to the bindings whose pattern matches the routing key.
     Topic,
+    /// Routes to the bindings whose arguments match the message's headers.
     Headers,
+    /// Sends each message to one target, chosen by a consistent hash and the bindings' weights.
     ConsistentHash,
+    /// Sends each message to one target, chosen by a hash modulo the number of targets.
     ModulusHash,
+    /// Sends each message to one target, chosen at random.
     Random,
     /// Sends each message to one of the bound queues whose leader is on the publisher's node.
     LocalRandom,
@@ -68,6 +75,7 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// All exchange types.
     pub const ALL: [Self; 13] = [
         Self::Direct,
         Self::Fanout,
@@ -115,15 +123,15 @@ impl Kind {
         if self != Self::Delayed {
             return self;
         }
-        let named = arguments.get(DELAYED_TYPE).and_then(Value::as_str);
-        let named = named.and_then(|name| name.parse().ok());
-        named
-            .filter(|kind| *kind != Self::Delayed)
-            .unwrap_or(Self::Direct)
+        let name = arguments.get(DELAYED_TYPE).and_then(Value::as_str);
+        match name.map(str::parse) {
+            None | Some(Err(UnknownKind) | Ok(Self::Delayed)) => Self::Direct,
+            Some(Ok(kind)) => kind,
+        }
     }
 
-    /// How the queues that an exchange with these arguments routes to remember keys; `None` if it
-    /// does not de-duplicate.
+    /// The settings with which the target queues of an exchange with these arguments remember
+    /// de-duplication keys. Returns `None` if the exchange does not de-duplicate.
     pub fn key_cache(self, arguments: &Table) -> Option<KeyCache> {
         let is_enabled = arguments.get(deduplication::ENABLED) == Some(&Value::Bool(true));
         (is_enabled || self.matching(arguments) == Self::Deduplication)
@@ -153,7 +161,7 @@ pub fn history_len(arguments: &Table) -> u64 {
 /// The argument with the type whose routing rules a delayed exchange uses.
 const DELAYED_TYPE: &str = "x-delayed-type";
 
-/// There is no exchange type with this name.
+/// The error for a name that no exchange type has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown exchange type")]
 pub struct UnknownKind;
@@ -172,6 +180,7 @@ impl FromStr for Kind {
 /// The destination of a binding.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Target {
+    /// A queue, by the id of its group.
     Queue(GroupId),
     /// An exchange in the same vhost.
     Exchange(ExchangeName),
@@ -194,40 +203,38 @@ pub struct RoutingInput<'a> {
     pub node: NodeId,
 }
 
-/// The `x-delay` header in whole milliseconds. As in RabbitMQ's plugin, it may be any number, or a
-/// text with one.
+/// Reads the `x-delay` header in whole milliseconds. As in RabbitMQ's plugin, it may be any number,
+/// or a text with one.
 #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
 pub fn delay_of(headers: &Table) -> Option<i64> {
     let value = headers.get(DELAY)?;
-    let fraction = if let Value::F32(number) = *value {
-        number.into()
-    } else if let Value::F64(number) = *value {
-        number
-    } else if let Value::Decimal { scale, value } = *value {
-        f64::from(value) / 10_f64.powi(scale.into())
-    } else if let Some(text) = value.as_str() {
-        text.trim().parse().ok()?
-    } else {
-        return value.as_i64();
+    let delay_ms: f64 = match *value {
+        Value::F32(number) => number.into(),
+        Value::F64(number) => number,
+        Value::Decimal { scale, value } => f64::from(value) / 10_f64.powi(scale.into()),
+        Value::LongStr(_) => value.as_str()?.trim().parse().ok()?,
+        _ => return value.as_i64(),
     };
-    Some(fraction as i64)
+    Some(delay_ms as i64)
 }
 
 impl<'a> RoutingInput<'a> {
     /// How long a delayed exchange must delay the message, in milliseconds; `None`: not at all. An
     /// `x-delay` header that is zero or negative marks a message whose delay has passed already.
     pub fn delay_ms(&self) -> Option<u64> {
-        u64::try_from(delay_of(self.headers?)?)
-            .ok()
-            .filter(|delay| *delay > 0)
-            .map(|delay| delay.min(DELAY_MS_MAX))
+        let delay_ms = delay_of(self.headers?)?;
+        if delay_ms <= 0 {
+            return None;
+        }
+        Some(delay_ms.cast_unsigned().min(DELAY_MS_MAX))
     }
 
     /// Whether the message must not be added to an exchange's history.
     pub fn is_not_stored(&self) -> bool {
-        self.headers
-            .and_then(|headers| headers.get(HISTORY_NO_STORE))
-            == Some(&Value::Bool(true))
+        let no_store = self
+            .headers
+            .and_then(|headers| headers.get(HISTORY_NO_STORE));
+        no_store == Some(&Value::Bool(true))
     }
 
     /// Creates routing input that has only routing keys, without headers or properties.
@@ -248,12 +255,17 @@ impl<'a> RoutingInput<'a> {
 /// The bindings of one exchange, in a form that is fast to search.
 #[derive(Clone, Debug)]
 pub enum Matcher {
+    /// Matches the bindings whose key equals a routing key.
     Direct(Direct),
     /// Every binding matches.
     Fanout(Targets),
+    /// Matches the bindings whose pattern matches a routing key.
     Topic(Topic),
+    /// Matches the bindings whose arguments match the headers.
     Headers(Headers),
+    /// Chooses one target by a consistent hash of the message.
     ConsistentHash(ConsistentHash),
+    /// Chooses one target by the hash of the routing keys modulo the number of targets.
     ModulusHash(WeightedTargets),
     /// Chooses one target by the random number that comes with the message. All targets have the
     /// same probability, even if several bindings lead to one of them.
@@ -261,7 +273,9 @@ pub enum Matcher {
     /// Matches all bound targets. The caller chooses one, because only it knows where the queues'
     /// leaders are.
     LocalRandom(Targets),
+    /// Matches the bindings whose selector the headers fulfil.
     JmsTopic(JmsTopic),
+    /// Matches all bindings, if the filter admits the message.
     FederationUpstream(Targets, HopFilter),
     /// Stands in for a matcher that could not be built. Messages that reach it must be refused.
     Failed,
@@ -283,17 +297,19 @@ impl Matcher {
             Kind::LocalRandom => Self::LocalRandom(Targets::default()),
             Kind::JmsTopic => Self::JmsTopic(JmsTopic::default()),
             Kind::FederationUpstream => {
-                Self::FederationUpstream(Targets::default(), HopFilter::of(arguments))
+                Self::FederationUpstream(Targets::default(), HopFilter::from_arguments(arguments))
             }
         }
     }
 
-    /// Adds a binding. It must not exist yet.
+    /// Adds a binding, which must not exist yet.
     pub fn bind(&mut self, routing_key: &str, arguments: &Table, target: &Target, rank: Rank) {
         match self {
             Self::Direct(direct) => direct.bind(routing_key, target),
-            Self::Fanout(all) | Self::LocalRandom(all) | Self::FederationUpstream(all, _) => {
-                all.add(target)
+            Self::Fanout(targets)
+            | Self::LocalRandom(targets)
+            | Self::FederationUpstream(targets, _) => {
+                targets.add(target);
             }
             Self::Topic(topic) => topic.bind(routing_key, target),
             Self::Headers(headers) => headers.bind(arguments, target),
@@ -304,12 +320,14 @@ impl Matcher {
         }
     }
 
-    /// Removes a binding. It must exist.
+    /// Removes a binding, which must exist.
     pub fn unbind(&mut self, routing_key: &str, arguments: &Table, target: &Target, rank: Rank) {
         match self {
             Self::Direct(direct) => direct.unbind(routing_key, target),
-            Self::Fanout(all) | Self::LocalRandom(all) | Self::FederationUpstream(all, _) => {
-                all.remove(target)
+            Self::Fanout(targets)
+            | Self::LocalRandom(targets)
+            | Self::FederationUpstream(targets, _) => {
+                targets.remove(target);
             }
             Self::Topic(topic) => topic.unbind(routing_key, target),
             Self::Headers(headers) => headers.unbind(arguments, target),
@@ -321,25 +339,26 @@ impl Matcher {
     }
 
     /// Appends the targets of all matching bindings. The same target can appear several times.
-    /// Stops early, with an incomplete result, when [`Work::is_too_much`].
-    pub fn matches(&self, arrival: &RoutingInput<'_>, out: &mut Vec<Target>) {
+    /// Stops early, with an incomplete result, when [`Work::is_over_limit`].
+    pub fn matches(&self, input: &RoutingInput<'_>, out: &mut Vec<Target>) {
+        let work = &input.work;
         match self {
-            Self::Direct(direct) => by_each_key(arrival, out, |key, out| direct.matches(key, out)),
-            Self::Fanout(all) | Self::LocalRandom(all) => all.extend(out),
-            Self::Topic(topic) => by_each_key(arrival, out, |key, out| {
-                topic.matches(key, &arrival.work, out)
-            }),
-            Self::Headers(rules) => rules.matches(arrival.headers, &arrival.work, out),
-            Self::ConsistentHash(hash) => hash.matches(arrival, out),
-            Self::ModulusHash(targets) => out.extend(hashed::by_modulus(targets, arrival)),
-            Self::Random(targets) => out.extend(targets.by_modulus(arrival.draw).cloned()),
-            Self::JmsTopic(topic) => topic.matches(arrival.headers, &arrival.work, out),
-            Self::FederationUpstream(all, filter)
-                if filter.admits(arrival.headers, &arrival.work) =>
-            {
-                all.extend(out)
+            Self::Direct(direct) => match_each_key(input, out, |key, out| direct.matches(key, out)),
+            Self::Fanout(targets) | Self::LocalRandom(targets) => targets.append_to(out),
+            Self::Topic(topic) => {
+                match_each_key(input, out, |key, out| topic.matches(key, work, out));
             }
-            Self::FederationUpstream(..) | Self::Failed => {}
+            Self::Headers(rules) => rules.matches(input.headers, work, out),
+            Self::ConsistentHash(hash) => hash.matches(input, out),
+            Self::ModulusHash(targets) => out.extend(hashed::by_modulus(targets, input)),
+            Self::Random(targets) => out.extend(targets.by_modulus(input.draw).cloned()),
+            Self::JmsTopic(topic) => topic.matches(input.headers, work, out),
+            Self::FederationUpstream(targets, filter) => {
+                if filter.admits(input.headers, work) {
+                    targets.append_to(out);
+                }
+            }
+            Self::Failed => {}
         }
     }
 
@@ -362,15 +381,19 @@ impl Matcher {
 /// Finds the targets for each routing key. From the second key on, the targets that are found count
 /// towards the work limit, because a message can have thousands of keys that all match the same
 /// bindings.
-fn by_each_key(
-    arrival: &RoutingInput<'_>,
+fn match_each_key(
+    input: &RoutingInput<'_>,
     out: &mut Vec<Target>,
-    matches: impl Fn(&str, &mut Vec<Target>),
+    append_matches: impl Fn(&str, &mut Vec<Target>),
 ) {
-    for (number, key) in arrival.routing_keys.iter().enumerate() {
-        let found = out.len();
-        matches(key, out);
-        if !arrival.work.take(1) || (number > 0 && !arrival.work.copy(out.len() - found)) {
+    for (index, key) in input.routing_keys.iter().enumerate() {
+        let len_before = out.len();
+        append_matches(key, out);
+
+        if !input.work.charge_steps(1) {
+            return;
+        }
+        if index > 0 && !input.work.charge_copies(out.len() - len_before) {
             return;
         }
     }
@@ -382,6 +405,10 @@ fn by_each_key(
 pub struct InvalidArguments(pub String);
 
 /// Checks the arguments of an exchange declaration.
+///
+/// # Errors
+///
+/// If an argument that this type of exchange needs is missing or invalid.
 pub fn validate_arguments(kind: Kind, arguments: &Table) -> Result<(), InvalidArguments> {
     match kind {
         Kind::Direct
@@ -403,21 +430,27 @@ pub fn validate_arguments(kind: Kind, arguments: &Table) -> Result<(), InvalidAr
         },
         Kind::FederationUpstream => federation::validate_arguments(arguments),
         Kind::ConsistentHash => hashed::validate_arguments(arguments),
-        Kind::Delayed => match arguments.get(DELAYED_TYPE).and_then(Value::as_str) {
-            None => Err(InvalidArguments(format!(
-                "Invalid argument, '{DELAYED_TYPE}' must be an existing exchange type"
-            ))),
-            Some(name) => match name.parse::<Kind>() {
-                Err(UnknownKind) => {
-                    Err(InvalidArguments(format!("unknown exchange type '{name}'")))
-                }
-                Ok(kind) if kind.keeps_messages() => Err(InvalidArguments(format!(
-                    "Invalid argument, '{name}' can't be used for '{DELAYED_TYPE}'"
-                ))),
-                Ok(kind) => validate_arguments(kind, arguments),
-            },
-        },
+        Kind::Delayed => validate_delayed_arguments(arguments),
     }
+}
+
+/// Checks that a delayed exchange names a type that can route for it, and checks the arguments of
+/// that type.
+fn validate_delayed_arguments(arguments: &Table) -> Result<(), InvalidArguments> {
+    let Some(name) = arguments.get(DELAYED_TYPE).and_then(Value::as_str) else {
+        return Err(InvalidArguments(format!(
+            "Invalid argument, '{DELAYED_TYPE}' must be an existing exchange type"
+        )));
+    };
+    let Ok(kind) = name.parse::<Kind>() else {
+        return Err(InvalidArguments(format!("unknown exchange type '{name}'")));
+    };
+    if kind.keeps_messages() {
+        return Err(InvalidArguments(format!(
+            "Invalid argument, '{name}' can't be used for '{DELAYED_TYPE}'"
+        )));
+    }
+    validate_arguments(kind, arguments)
 }
 
 /// Why a binding is not valid for its exchange's type. Clients receive this text.
@@ -426,6 +459,10 @@ pub fn validate_arguments(kind: Kind, arguments: &Table) -> Result<(), InvalidAr
 pub struct InvalidBinding(pub String);
 
 /// Checks a binding to an exchange with the routing rules of `kind`.
+///
+/// # Errors
+///
+/// If that type of exchange cannot route by this binding key or these arguments.
 pub fn validate_binding(
     kind: Kind,
     routing_key: &str,

@@ -1,8 +1,8 @@
-//! What a broker deals in: messages and their formats, names, and routing.
+//! The broker's data model: messages and their formats, names, and routing.
 //!
 //! Nothing here uses an actor, an async runtime, a socket, a store or a clock.
 //!
-//! The quick build has no link-time optimization, so small functions that other crates call for
+//! The `dev` profile has no link-time optimization, so small functions that other crates call for
 //! each message are `#[inline]`.
 
 pub mod amqp10;

@@ -2,8 +2,8 @@
 //! it is stored.
 //!
 //! A stored message has the publisher's properties and body, encoded as in the publisher's
-//! protocol. [`Message`] converts them when it is asked. What the broker adds stands beside them:
-//! see [`annotations`].
+//! protocol. [`Message`] converts them on demand. What the broker adds is stored separately, as
+//! [`annotations`].
 
 use std::borrow::Cow;
 
@@ -33,39 +33,49 @@ const PERSISTENT: u8 = 2;
 /// The longest expiration: ten years, in milliseconds.
 const EXPIRATION_MS_MAX: i128 = 315_360_000_000;
 /// The most bytes of properties that fit into a content header frame of the default `frame_max`.
-/// AMQP 0-9-1 cannot split them, so a consumer does not get the largest headers if clients of other
-/// protocols have supplied more than that.
+/// AMQP 0-9-1 cannot split properties over frames. If a client of another protocol has supplied
+/// more, the largest headers are left out for AMQP 0-9-1 consumers.
 pub const CONVERTED_LEN_MAX: usize = (128 << 10) - 20;
 
-/// A stored message of any protocol. It returns its properties and body in the form of
+/// A stored message of any protocol. Its methods return the properties and the body in the form of
 /// [`crate::types`].
 #[derive(Debug)]
 pub struct Message<'a> {
+    /// The parts of the publish payload, still encoded.
     pub stored: Stored<'a>,
+    /// What the broker has added to the message, decoded.
     pub annotations: Annotations,
-    /// The time of this delivery, if its consumer is to be told.
+    /// The time of this delivery in milliseconds since 1970, if the consumer gets it as a header.
     pub sent_ms: Option<u64>,
 }
 
 impl<'a> Message<'a> {
-    /// Reads a publish payload. Leaves out what a bridge or an exchange has said to this one queue,
-    /// so that it does not follow the message to the next.
+    /// Decodes a publish payload. Drops what a bridge or an exchange has attached for this one
+    /// queue (origin, bridge note, de-duplication key), so that it does not follow the message to
+    /// the next.
+    ///
+    /// # Errors
+    ///
+    /// If the payload or its annotations are malformed.
     #[inline]
     pub fn read(payload: &'a [u8]) -> record::Result<Self> {
         let mut stored = Stored::decode(payload)?;
         stored.origin = stored.origin.filter(Origin::is_dead_letter);
         stored.is_repeat = false;
+
         let mut annotations = match stored.annotations {
             [] => Annotations::default(),
             encoded => {
                 Annotations::decode(encoded).map_err(|_| record::Error::Invalid("annotation"))?
             }
         };
-        let has_notes =
-            annotations.note.take().is_some() | annotations.deduplication.take().is_some();
-        if has_notes && annotations == Annotations::default() {
+        let had_notes = annotations.note.is_some() || annotations.deduplication.is_some();
+        annotations.note = None;
+        annotations.deduplication = None;
+        if had_notes && annotations == Annotations::default() {
             stored.annotations = &[];
         }
+
         Ok(Self {
             stored,
             annotations,
@@ -73,24 +83,20 @@ impl<'a> Message<'a> {
         })
     }
 
-    /// The publisher's properties, encoded: without the annotations. The message was read from
-    /// `payload`.
-    pub fn published(&self, payload: &Bytes) -> Bytes {
-        let Stored {
-            format,
-            properties,
-            body,
-            ..
-        } = self.stored;
-        match format::needs_conversion(format) {
-            true => format::properties(format, properties, body)
-                .unwrap_or_default()
-                .to_bytes(),
-            false => payload.slice_ref(properties),
+    /// The publisher's properties without the annotations, in the encoding of [`crate::types`].
+    /// `payload` must be the buffer from which the message was read.
+    pub fn published_properties(&self, payload: &Bytes) -> Bytes {
+        let stored = &self.stored;
+        if !format::needs_conversion(stored.format) {
+            return payload.slice_ref(stored.properties);
         }
+        format::properties(stored.format, stored.properties, stored.body)
+            .unwrap_or_default()
+            .to_bytes()
     }
 
-    /// The body, if possible as a slice of `payload`, from which the message was read.
+    /// The body as plain bytes. `payload` must be the buffer from which the message was read; the
+    /// result is a slice of it if possible.
     #[inline]
     pub fn body(&self, payload: &Bytes) -> Bytes {
         format::body(self.stored.format, payload.slice_ref(self.stored.body))
@@ -102,25 +108,23 @@ impl<'a> Message<'a> {
         self.delivered_properties(None)
     }
 
-    /// Like [`Message::properties`], with the delivery's annotations too.
+    /// The properties as a consumer gets them, with the annotations of the message and of this
+    /// `delivery` as headers. Returns `None` if they are malformed.
     pub fn delivered_properties(&self, delivery: Option<DeliveryAnnotation>) -> Option<Properties> {
         let mut properties =
             format::properties(self.stored.format, self.stored.properties, self.stored.body)?;
-        if self.annotations != Annotations::default() {
-            annotations::write_headers(
-                &self.annotations,
-                properties.headers.get_or_insert_default(),
-            );
-            properties
-                .expiration
-                .take_if(|_| self.annotations.is_expiration_removed);
-            if self.annotations.overwrites_timestamp || properties.timestamp.is_none() {
-                properties.timestamp = self
-                    .annotations
-                    .received_ms
-                    .map(|received_ms| received_ms / 1_000);
+
+        let annotations = &self.annotations;
+        if *annotations != Annotations::default() {
+            annotations::write_headers(annotations, properties.headers.get_or_insert_default());
+            if annotations.is_expiration_removed {
+                properties.expiration = None;
+            }
+            if annotations.overwrites_timestamp || properties.timestamp.is_none() {
+                properties.timestamp = annotations.received_ms.map(|time_ms| time_ms / 1_000);
             }
         }
+
         if let Some(sent_ms) = self.sent_ms {
             let headers = properties.headers.get_or_insert_default();
             headers.remove(interceptors::SENT_TIME);
@@ -143,13 +147,15 @@ impl<'a> Message<'a> {
         if !format::needs_conversion(stored.format) && is_plain {
             return Cow::Borrowed(stored.properties);
         }
-        self.encode(delivery)
-            .map_or(Cow::Borrowed(stored.properties), |encoded| {
-                Cow::Owned(encoded.into())
-            })
+        match self.encode_with_annotations(delivery) {
+            Some(encoded) => Cow::Owned(encoded.into()),
+            None => Cow::Borrowed(stored.properties),
+        }
     }
 
-    fn encode(&self, delivery: Option<DeliveryAnnotation>) -> Option<Bytes> {
+    /// Encodes the properties for AMQP 0-9-1, with all annotations as headers. Returns `None` if
+    /// the stored properties are malformed.
+    fn encode_with_annotations(&self, delivery: Option<DeliveryAnnotation>) -> Option<Bytes> {
         let mut properties = self.delivered_properties(delivery)?;
         let is_converted = format::needs_conversion(self.stored.format);
         if is_converted || !self.annotations.modified.is_empty() {
@@ -158,38 +164,46 @@ impl<'a> Message<'a> {
         if is_converted {
             return Some(properties.to_bytes());
         }
-        let keep_expiration = !self.annotations.is_expiration_removed;
-        let mut published = Bytes::copy_from_slice(self.stored.properties);
+
+        // Edit the publisher's bytes: encoding `properties` would alter strings that are not UTF-8.
+        let mut encoded = Bytes::copy_from_slice(self.stored.properties);
         if self.annotations.received_ms.is_some() {
             let timestamp = Properties {
                 timestamp: properties.timestamp,
                 ..Properties::default()
             };
-            published = with_replaced(&published, &timestamp.to_bytes(), true).ok()?;
+            let keep_user_id = true;
+            encoded = with_replaced(&encoded, &timestamp.to_bytes(), keep_user_id).ok()?;
         }
-        with_headers(&published, properties.headers.as_ref(), keep_expiration).ok()
+        let keep_expiration = !self.annotations.is_expiration_removed;
+        with_headers(&encoded, properties.headers.as_ref(), keep_expiration).ok()
     }
 
-    /// The size of the properties and annotations, for length limits.
+    /// The size of the properties and annotations in bytes, for length limits.
     pub fn properties_len(&self) -> usize {
-        match format::needs_conversion(self.stored.format) {
-            false => self.encoded_properties(None).len(),
-            true => self.stored.properties.len() + self.stored.annotations.len(),
+        if format::needs_conversion(self.stored.format) {
+            self.stored.properties.len() + self.stored.annotations.len()
+        } else {
+            self.encoded_properties(None).len()
         }
     }
 
     /// The value of a header that the publisher has set. Decodes nothing if the name is nowhere in
     /// the properties.
     fn header(&self, name: &str) -> Option<Value> {
-        may_have(self.stored.properties, name).then(|| self.properties()?.headers?.remove(name))?
+        if !may_have_header(self.stored.properties, name) {
+            return None;
+        }
+        self.properties()?.headers?.remove(name)
     }
 }
 
-/// What a bridge has said to the queue that stores this message.
+/// The note that a bridge has attached to this message for the queue that stores it. A dead letter
+/// has none.
 #[inline]
 pub fn bridge_note(stored: &Stored<'_>) -> Option<BridgeNote> {
-    if stored.annotations.is_empty() || stored.origin.is_some_and(|origin| origin.is_dead_letter())
-    {
+    let is_dead_letter = stored.origin.is_some_and(|origin| origin.is_dead_letter());
+    if stored.annotations.is_empty() || is_dead_letter {
         return None;
     }
     Annotations::decode(stored.annotations).ok()?.note
@@ -209,6 +223,7 @@ pub fn is_replayed(stored: &Stored<'_>) -> bool {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct Invalid {
+    /// The explanation for the client, in RabbitMQ's wording.
     pub text: String,
 }
 
@@ -223,34 +238,43 @@ impl From<encoding::Error> for Invalid {
 /// message is published.
 #[derive(Clone, Debug, Default)]
 pub struct MessageAttributes {
+    /// Whether the publisher has marked the message as persistent.
     pub persistent: bool,
+    /// The message's priority in a priority queue; higher is delivered first.
     pub priority: Option<u8>,
+    /// The message's own time to live, in milliseconds.
     pub ttl_ms: Option<u64>,
     /// The routing keys from the CC and BCC headers, if there are any.
-    pub copies: Option<Copies>,
-    /// Only shovels and federation links set these three: see [`record::Payload`].
+    pub copies: Option<CarbonCopies>,
+    /// Where a shovel or a federation link has taken the message from. Clients never set it.
     pub origin: Option<Origin>,
+    /// Whether a shovel or a federation link may have published the message before.
     pub is_repeat: bool,
+    /// The note of a shovel or a federation link for the queue that stores the message.
     pub note: Option<Box<BridgeNote>>,
 }
 
 impl MessageAttributes {
-    /// Reads a message's properties. Fails if the expiration is not a number, or CC or BCC is not a
-    /// list of routing keys.
+    /// Extracts the attributes from encoded `properties` and their `summary`.
+    ///
+    /// # Errors
+    ///
+    /// If the expiration is not a valid number, or CC or BCC is not a list of routing keys.
     #[inline]
     pub fn read(properties: &Bytes, summary: &PropertySummary) -> Result<Self, Invalid> {
         let copies = match &summary.headers {
-            Some(headers) => copies(properties, headers)?,
+            Some(headers) => read_carbon_copies(properties, headers)?,
             None => None,
         };
+        let ttl_ms = summary
+            .expiration
+            .as_deref()
+            .map(expiration_ms)
+            .transpose()?;
         Ok(Self {
             persistent: summary.delivery_mode == Some(PERSISTENT),
             priority: summary.priority,
-            ttl_ms: summary
-                .expiration
-                .as_deref()
-                .map(expiration_ms)
-                .transpose()?,
+            ttl_ms,
             copies,
             ..Self::default()
         })
@@ -258,47 +282,41 @@ impl MessageAttributes {
 }
 
 /// Parses the expiration property, a decimal number of milliseconds.
+///
+/// # Errors
+///
+/// If `text` is not an integer between 0 and ten years. The error is worded as in RabbitMQ.
 pub fn expiration_ms(text: &str) -> Result<u64, Invalid> {
-    let refused = |term: String| Invalid {
-        text: format!("invalid expiration '{text}': {term}"),
+    let invalid = |reason: &str| Invalid {
+        text: format!("invalid expiration '{text}': {reason}"),
     };
-    let sign_len = usize::from(text.starts_with(['-', '+']));
-    let digits_len = text[sign_len..]
-        .bytes()
-        .take_while(u8::is_ascii_digit)
-        .count();
-    if digits_len == 0 {
-        return Err(refused("no_integer".to_owned()));
+
+    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let leftover = unsigned.trim_start_matches(|c: char| c.is_ascii_digit());
+    if leftover.len() == unsigned.len() {
+        return Err(invalid("no_integer"));
     }
-    let (number, rest) = text.split_at(sign_len + digits_len);
-    if !rest.is_empty() {
-        return Err(refused(format!("{{leftover_string,\"{rest}\"}}")));
+    if !leftover.is_empty() {
+        return Err(invalid(&format!("{{leftover_string,\"{leftover}\"}}")));
     }
-    let is_negative = number.starts_with('-');
-    let value = number.parse::<i128>();
-    let fits = |value: &i128| (0..=EXPIRATION_MS_MAX).contains(value);
-    match value
-        .as_ref()
-        .ok()
-        .filter(|value| fits(value))
-        .map(|value| u64::try_from(*value))
-    {
-        Some(Ok(value)) => Ok(value),
-        _ => {
-            let why = if is_negative {
-                "value_negative"
-            } else {
-                "value_too_large"
-            };
-            let value = value.map_or_else(|_| number.to_owned(), |value| value.to_string());
-            Err(refused(format!("{{{why},{value}}}")))
-        }
-    }
+
+    let shown_value = match text.parse::<i128>() {
+        Ok(value @ 0..=EXPIRATION_MS_MAX) => return Ok(value as u64),
+        Ok(value) => value.to_string(),
+        // The number has too many digits for any integer type.
+        Err(_) => text.to_owned(),
+    };
+    let reason = if text.starts_with('-') {
+        "value_negative"
+    } else {
+        "value_too_large"
+    };
+    Err(invalid(&format!("{{{reason},{shown_value}}}")))
 }
 
-/// Additional routing keys from a message's headers, and the properties to store.
+/// The additional routing keys from a message's CC and BCC headers, and the properties to store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Copies {
+pub struct CarbonCopies {
     /// The routing keys from the CC and BCC headers.
     pub routing_keys: Vec<String>,
     /// The keys from BCC, encoded as queues store them.
@@ -307,76 +325,94 @@ pub struct Copies {
     pub properties: Bytes,
 }
 
-impl Copies {
-    /// All routing keys of the message, each once: its own key `own` first.
+impl CarbonCopies {
+    /// All routing keys of the message without duplicates. The `primary_key`, with which it was
+    /// published, is first, because some exchanges use no other.
     #[inline]
-    pub fn all_keys<'a>(&'a self, own: &'a str) -> Vec<&'a str> {
-        let mut further: Vec<&str> = self.routing_keys.iter().map(String::as_str).collect();
-        further.sort_unstable();
-        further.dedup();
-        // The message's own key must be first, because some exchanges use no other.
-        let others = further.into_iter().filter(|key| *key != own);
-        std::iter::once(own).chain(others).collect()
+    pub fn all_keys<'a>(&'a self, primary_key: &'a str) -> Vec<&'a str> {
+        let mut extra_keys: Vec<&str> = self.routing_keys.iter().map(String::as_str).collect();
+        extra_keys.sort_unstable();
+        extra_keys.dedup();
+        extra_keys.retain(|key| *key != primary_key);
+        std::iter::once(primary_key).chain(extra_keys).collect()
     }
 
     /// The bytes of memory that the CC and BCC routing keys and the properties take.
     pub fn bytes(&self) -> usize {
-        let keys: usize = self.routing_keys.iter().map(String::len).sum();
-        keys + self.routing_keys.capacity() * size_of::<String>()
-            + self.bcc.capacity()
-            + self.properties.len()
+        let text_bytes: usize = self.routing_keys.iter().map(String::len).sum();
+        let list_bytes = self.routing_keys.capacity() * size_of::<String>();
+        text_bytes + list_bytes + self.bcc.capacity() + self.properties.len()
     }
 }
 
-/// Reads the CC and BCC headers. Returns `None` if the message has neither.
-pub(crate) fn copies(properties: &Bytes, headers: &Bytes) -> Result<Option<Copies>, Invalid> {
+/// Reads the CC and BCC headers from the encoded `headers`, which are part of `properties`. Returns
+/// `None` if they add no routing key and there is no BCC header to remove.
+pub(crate) fn read_carbon_copies(
+    properties: &Bytes,
+    headers: &Bytes,
+) -> Result<Option<CarbonCopies>, Invalid> {
+    // Most messages have neither header, and need not be decoded.
     if !headers.windows(2).any(|pair| pair == b"CC") {
         return Ok(None);
     }
+
     let mut table = Table::decode(headers)?;
     let mut routing_keys = Vec::new();
     let mut bcc = Vec::new();
-    for name in ["CC", "BCC"] {
-        let Some(value) = table.get(name) else {
-            continue;
-        };
-        let Some(keys) = value.as_array() else {
-            let text = format!(
-                "invalid message: {{unacceptable_type_in_header,\"{name}\",{}}}",
-                value.type_name()
-            );
-            return Err(Invalid { text });
-        };
-        // Entries that are not strings are ignored.
-        let keys = || keys.iter().filter_map(Value::as_str);
-        if let Some(key) = keys().find(|key| key.len() > LEN_MAX) {
-            let text = format!(
-                "invalid message: {{routing_key_too_long,\"{name}\",{}}}",
-                key.len()
-            );
-            return Err(Invalid { text });
-        }
-        routing_keys.extend(keys().map(str::to_owned));
-        if name == "BCC" {
-            keys().for_each(|key| put_short_string(&mut bcc, key.as_bytes()));
-        }
+    routing_keys.extend(routing_keys_in(&table, "CC")?.map(str::to_owned));
+    for key in routing_keys_in(&table, "BCC")? {
+        routing_keys.push(key.to_owned());
+        put_short_string(&mut bcc, key.as_bytes());
     }
     if routing_keys.is_empty() && !table.contains("BCC") {
         return Ok(None);
     }
+
+    let keep_expiration = true;
     let properties = match table.remove("BCC") {
-        Some(_) => with_headers(properties, Some(&table), true)?,
+        Some(_) => with_headers(properties, Some(&table), keep_expiration)?,
         None => properties.clone(),
     };
-    Ok(Some(Copies {
+    Ok(Some(CarbonCopies {
         routing_keys,
         bcc,
         properties,
     }))
 }
 
+/// The routing keys in the header `name`, which is CC or BCC. Elements that are not strings are
+/// ignored. Fails if the header is not an array, or a key is too long.
+fn routing_keys_in<'a>(
+    headers: &'a Table,
+    name: &str,
+) -> Result<impl Iterator<Item = &'a str>, Invalid> {
+    let elements = match headers.get(name) {
+        None => &[][..],
+        Some(Value::Array(elements)) => elements,
+        Some(other) => {
+            let text = format!(
+                "invalid message: {{unacceptable_type_in_header,\"{name}\",{}}}",
+                other.type_name()
+            );
+            return Err(Invalid { text });
+        }
+    };
+
+    let keys = elements.iter().filter_map(Value::as_str);
+    if let Some(key) = keys.clone().find(|key| key.len() > LEN_MAX) {
+        let text = format!(
+            "invalid message: {{routing_key_too_long,\"{name}\",{}}}",
+            key.len()
+        );
+        return Err(Invalid { text });
+    }
+    Ok(keys)
+}
+
+/// Whether the name of `header` occurs anywhere in the encoded properties. If not, the message
+/// cannot have that header, and need not be decoded.
 #[inline]
-fn may_have(properties: &[u8], header: &str) -> bool {
+fn may_have_header(properties: &[u8], header: &str) -> bool {
     properties
         .windows(header.len())
         .any(|window| window == header.as_bytes())
@@ -392,7 +428,7 @@ pub fn timestamp(payload: &Bytes) -> Option<u64> {
 pub fn filter_value(payload: &Bytes) -> Option<String> {
     const NAME: &str = "x-stream-filter-value";
     let message = Message::read(payload).ok()?;
-    match format::own_sections(&message.stored) {
+    match format::native_sections(&message.stored) {
         Some(sections) => sections.annotations.get(NAME)?.as_str().map(str::to_owned),
         None => message.header(NAME)?.as_str().map(str::to_owned),
     }

@@ -24,18 +24,24 @@ pub mod topic;
 )]
 #[repr(u8)]
 pub enum Qos {
+    /// QoS 0: the message is not acknowledged, and may be lost.
     #[default]
     AtMostOnce = 0,
+    /// QoS 1: the message is repeated until it is acknowledged.
     AtLeastOnce = 1,
+    /// QoS 2: a handshake of four packets prevents both loss and duplicates.
     ExactlyOnce = 2,
 }
 
 impl Qos {
-    /// `None` above 2.
+    /// The quality of service with this number. Returns `None` if `level` is above 2.
     #[inline]
-    pub fn of(level: u8) -> Option<Self> {
-        [Self::AtMostOnce, Self::AtLeastOnce, Self::ExactlyOnce]
-            .get(usize::from(level))
-            .copied()
+    pub fn from_level(level: u8) -> Option<Self> {
+        match level {
+            0 => Some(Self::AtMostOnce),
+            1 => Some(Self::AtLeastOnce),
+            2 => Some(Self::ExactlyOnce),
+            _ => None,
+        }
     }
 }

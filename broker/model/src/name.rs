@@ -5,6 +5,8 @@ use std::{borrow::Borrow, fmt, ops::Deref, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+/// Defines each listed name as a newtype around `Arc<str>` that compares, hashes, prints and
+/// serializes as its text.
 macro_rules! names {
     ($($(#[$doc:meta])* $name:ident;)*) => {$(
         $(#[$doc])*
@@ -121,26 +123,33 @@ pub fn node_id(name: &str) -> warren_proto::NodeId {
     fnv(name.as_bytes()).max(1)
 }
 
-/// FNV-1a, for hashes that must be the same on every node and in every build.
+/// The 64-bit FNV-1a hash, for hashes that must be the same on every node and in every build.
 pub fn fnv(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x0000_0100_0000_01b3;
+
+    bytes.iter().fold(OFFSET_BASIS, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(PRIME)
     })
 }
 
-/// Decodes a name from a URI. `None` if an escape is malformed, or the result is not UTF-8.
+/// Decodes a name from a URI. Returns `None` if an escape is malformed, or the result is not UTF-8.
 pub fn percent_decode(text: &str) -> Option<String> {
-    let is_escape = |rest: &str| matches!(rest.as_bytes(), [a, b, ..] if a.is_ascii_hexdigit() && b.is_ascii_hexdigit());
     let decoded = percent_encoding::percent_decode_str(text)
         .decode_utf8()
         .ok()?;
-    text.split('%')
-        .skip(1)
-        .all(is_escape)
-        .then(|| decoded.into_owned())
+
+    // The library passes malformed escapes through, so they are looked for here.
+    for after_percent in text.split('%').skip(1) {
+        let digits = after_percent.as_bytes().get(..2)?;
+        if !digits.iter().all(u8::is_ascii_hexdigit) {
+            return None;
+        }
+    }
+    Some(decoded.into_owned())
 }
 
-/// Encodes a name for a URI: all but the unreserved characters of RFC 3986.
+/// Percent-encodes a name for a URI. Only the unreserved characters of RFC 3986 stay as they are.
 pub fn percent_encode(name: &str) -> impl std::fmt::Display {
     const ENCODED: &percent_encoding::AsciiSet = &percent_encoding::NON_ALPHANUMERIC
         .remove(b'-')

@@ -53,6 +53,7 @@ pub struct Output {
 }
 
 impl Output {
+    /// Creates an empty buffer.
     pub fn new() -> Self {
         Self::default()
     }
@@ -63,6 +64,7 @@ impl Output {
         self.chunked_len + self.tail.len()
     }
 
+    /// Whether all bytes have been written.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.chunked_len == 0 && self.tail.is_empty()
@@ -76,22 +78,29 @@ impl Output {
 
     /// Fills `slices` with the next chunks to write, and returns how many it filled.
     pub fn chunks<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        let tail = Some(&self.tail[..]).filter(|tail| !tail.is_empty());
-        let waiting = self.chunks.iter().map(|chunk| &chunk[..]).chain(tail);
-        slices
-            .iter_mut()
-            .zip(waiting)
-            .map(|(slice, chunk)| *slice = IoSlice::new(chunk))
-            .count()
+        let chunks = self.chunks.iter().map(|chunk| &chunk[..]);
+        let tail = (!self.tail.is_empty()).then_some(&self.tail[..]);
+
+        let mut filled = 0;
+        for (slice, chunk) in slices.iter_mut().zip(chunks.chain(tail)) {
+            *slice = IoSlice::new(chunk);
+            filled += 1;
+        }
+        filled
     }
 
-    /// Drops `written` bytes off the front. Panics if fewer are buffered.
+    /// Removes the first `written` bytes, which the socket has accepted.
+    ///
+    /// # Panics
+    ///
+    /// If fewer bytes are buffered.
     pub fn advance(&mut self, mut written: usize) {
         assert!(
             written <= self.len(),
             "{written} bytes written of {}",
             self.len()
         );
+
         while let Some(chunk) = self.chunks.front_mut() {
             if written < chunk.len() {
                 chunk.advance(written);
@@ -102,6 +111,8 @@ impl Output {
             self.chunked_len -= chunk.len();
             self.chunks.pop_front();
         }
+
+        assert_eq!(self.chunked_len, 0, "no chunk is left, so none is counted");
         if written == self.tail.len() {
             self.clear_tail();
         } else {
@@ -139,10 +150,12 @@ impl Sink for Output {
             self.tail.put_slice(&bytes);
             return;
         }
+
+        // The small writes so far must reach the socket before the shared bytes.
         if !self.tail.is_empty() {
-            let small = self.tail.split().freeze();
-            self.chunked_len += small.len();
-            self.chunks.push_back(small);
+            let small_writes = self.tail.split().freeze();
+            self.chunked_len += small_writes.len();
+            self.chunks.push_back(small_writes);
         }
         self.chunked_len += bytes.len();
         self.chunks.push_back(bytes);

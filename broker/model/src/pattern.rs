@@ -20,8 +20,8 @@ const _: () = assert!(
 );
 
 /// PCRE does not say how many backtracking steps a match took, only whether they exceeded a limit.
-/// So [`Pattern::try_match`] tries these limits in turn. The last, some milliseconds, is the limit
-/// of every match.
+/// So [`Pattern::try_match`] tries these limits in turn; an index into them is a *tier*. The last
+/// limit, some milliseconds of work, applies to every match.
 const STEP_LIMITS: [u32; 11] = [
     4,
     16,
@@ -35,19 +35,33 @@ const STEP_LIMITS: [u32; 11] = [
     64 << 10,
     256 << 10,
 ];
+
+/// The tier with the highest step limit.
+const LAST_TIER: usize = STEP_LIMITS.len() - 1;
+
 /// Between two steps PCRE may pass through the whole expression. This many bytes of it cost as much
 /// as a step.
 const BYTES_PER_STEP: usize = 128;
-const LAST: usize = STEP_LIMITS.len() - 1;
-/// The memory of one match, in KiB.
+
+/// The most memory that one match may use, in KiB.
 const HEAP_KIB_MAX: u32 = 2_048;
 
 /// A compiled expression. `None` is a fast path for `.*`, the expression that most permissions use.
 #[derive(Clone, Debug)]
-pub struct Pattern(Option<Arc<Limited>>);
+pub struct Pattern(Option<Arc<LimitedRegex>>);
 
+/// The result of [`Pattern::try_match`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MatchResult {
+    /// Whether the expression matches the name.
+    pub is_match: bool,
+    /// The cost of the attempt in backtracking steps, rounded up.
+    pub steps: usize,
+}
+
+/// A regular expression that can be run under each of the [`STEP_LIMITS`].
 #[derive(Debug)]
-struct Limited {
+struct LimitedRegex {
     /// The expression, rewritten by [`anchor`].
     text: String,
     /// The cost of one backtracking step, in steps of a short expression.
@@ -73,6 +87,7 @@ impl fmt::Display for Invalid {
 impl From<pcre2::Error> for Invalid {
     fn from(error: pcre2::Error) -> Self {
         let text = error.to_string();
+        // PCRE's own message is the last part of the text.
         let reason = text
             .rsplit_once(": ")
             .map_or(text.as_str(), |(_, reason)| reason);
@@ -84,45 +99,64 @@ impl From<pcre2::Error> for Invalid {
 }
 
 impl Pattern {
+    /// Compiles a regular expression.
+    ///
+    /// # Errors
+    ///
+    /// If `text` is not valid PCRE.
     pub fn new(text: &str) -> Result<Self, Invalid> {
         if text == ".*" {
             return Ok(Self(None));
         }
+
         // Errors must refer to the text as it was written, and `a)(b` would be valid inside
         // parentheses.
         Regex::new(text)?;
-        let limited = Limited {
+
+        let regex = LimitedRegex {
             text: anchor(text),
             weight: 1 + expanded_len(text) / BYTES_PER_STEP,
             compiled: Default::default(),
         };
-        let last = limited.compile(LAST)?;
-        limited.compiled[LAST].get_or_init(|| last);
-        Ok(Self(Some(Arc::new(limited))))
+        // Compiling one tier now proves that the others will compile when they are needed.
+        let compiled = regex.compile(LAST_TIER)?;
+        regex.compiled[LAST_TIER].get_or_init(|| compiled);
+        Ok(Self(Some(Arc::new(regex))))
     }
 
-    /// Whether the expression matches anywhere in `name`.
+    /// Whether the expression matches anywhere in `name`. Exceeding a limit counts as no match.
     pub fn matches(&self, name: &str) -> bool {
-        self.0
-            .as_ref()
-            .is_none_or(|limited| limited.run(LAST, name) == Some(true))
+        let Some(regex) = &self.0 else {
+            return true;
+        };
+        regex.is_match(LAST_TIER, name).unwrap_or(false)
     }
 
-    /// Like [`Pattern::matches`], for an expression that is not trusted. Also returns the cost in
-    /// steps, rounded up. `None` if that would be more than `steps_max`.
-    pub fn try_match(&self, name: &str, steps_max: usize) -> Option<(bool, usize)> {
-        let Some(limited) = &self.0 else {
-            return Some((true, 1));
+    /// Matches an untrusted expression against `name`, and measures the cost. Returns `None` if the
+    /// cost would be more than `steps_max`, or the match exceeds the limits of every match.
+    pub fn try_match(&self, name: &str, steps_max: usize) -> Option<MatchResult> {
+        let Some(regex) = &self.0 else {
+            return Some(MatchResult {
+                is_match: true,
+                steps: 1,
+            });
         };
-        let costs = STEP_LIMITS
-            .iter()
-            .map(|steps| limited.weight.saturating_mul(*steps as usize));
-        let mut tiers = costs.take_while(|cost| *cost <= steps_max).enumerate();
-        tiers.find_map(|(tier, cost)| Some((limited.run(tier, name)?, cost)))
+
+        for (tier, limit) in STEP_LIMITS.into_iter().enumerate() {
+            let steps = regex.weight.saturating_mul(limit as usize);
+            if steps > steps_max {
+                return None;
+            }
+            if let Ok(is_match) = regex.is_match(tier, name) {
+                return Some(MatchResult { is_match, steps });
+            }
+        }
+        None
     }
 }
 
-impl Limited {
+impl LimitedRegex {
+    /// Compiles the expression with the step limit of `tier`.
     fn compile(&self, tier: usize) -> Result<Regex, pcre2::Error> {
         let steps = STEP_LIMITS[tier];
         let text = &self.text;
@@ -131,62 +165,78 @@ impl Limited {
         ))
     }
 
-    /// Whether the expression matches; `None` if that takes more than the limit with the index
-    /// `tier`.
-    fn run(&self, tier: usize, name: &str) -> Option<bool> {
+    /// Whether the expression matches `name`. Fails if PCRE reaches the step limit of `tier`, or
+    /// the memory limit.
+    fn is_match(&self, tier: usize, name: &str) -> Result<bool, pcre2::Error> {
         let compile = || self.compile(tier).expect("it compiled with another limit");
         let regex = self.compiled[tier].get_or_init(compile);
-        // `is_match` would keep the memory of the match for as long as the expression lives.
-        let found = regex.captures_read(&mut regex.capture_locations(), name.as_bytes());
-        found.ok().map(|found| found.is_some())
+        // `Regex::is_match` would keep the memory of the match for as long as the expression lives.
+        let found = regex.captures_read(&mut regex.capture_locations(), name.as_bytes())?;
+        Ok(found.is_some())
     }
 }
 
 /// An upper bound of the expression's length once its repeated groups are written out, as PCRE does
 /// with `(…){n,m}`.
 fn expanded_len(text: &str) -> usize {
-    let after_group = text.split_once(')').map_or("", |(_, rest)| rest);
-    let is_spaced =
+    let Some((_, after_first_group)) = text.split_once(')') else {
+        return text.len();
+    };
+    // Comments, spaces and `\E` can stand between a group and its count.
+    let may_have_gaps =
         text.contains(|c: char| c == '#' || !c.is_ascii_graphic()) || text.contains("\\E");
-    let repeats = after_group.match_indices('{').filter_map(|(at, _)| {
-        // Comments and spaces can stand between a group and its count.
-        let follows_group = at == 0 || after_group[..at].ends_with(')') || is_spaced;
-        let (counts, _) = after_group[at + 1..]
-            .split_once('}')
-            .filter(|_| follows_group)?;
-        counts
+
+    let mut len = text.len();
+    for (brace, _) in after_first_group.match_indices('{') {
+        let follows_group = brace == 0 || after_first_group[..brace].ends_with(')');
+        if !follows_group && !may_have_gaps {
+            continue;
+        }
+        let Some((bounds, _)) = after_first_group[brace + 1..].split_once('}') else {
+            continue;
+        };
+        let repeats = bounds
             .split(',')
-            .filter_map(|count| count.trim().parse::<usize>().ok())
-            .max()
-    });
-    repeats.fold(text.len(), |len, count| len.saturating_mul(count.max(1)))
+            .filter_map(|bound| bound.trim().parse::<usize>().ok())
+            .fold(1, usize::max);
+        len = len.saturating_mul(repeats);
+    }
+    len
 }
 
 /// Rewrites an expression so that PCRE tries it only once, from the start of a name: its limit
 /// counts anew at each position. Also removes the limits that the expression sets itself.
 fn anchor(mut text: &str) -> String {
+    // PCRE accepts settings only at the very start, so they must stay in front.
     let mut settings = String::new();
-    while let Some((setting, rest)) = text
-        .strip_prefix("(*")
-        .and_then(|text| text.split_once(')'))
-        && setting
-            .chars()
-            .all(|c| matches!(c, 'A'..='Z' | '0'..='9' | '_' | '='))
-    {
+    while let Some((setting, after_setting)) = split_setting(text) {
         if !setting.starts_with("LIMIT_") {
             settings += &format!("(*{setting})");
         }
-        text = rest;
+        text = after_setting;
     }
+
     // A leading `.*` changes nothing but would make the steps quadratic.
-    let shorter = text.strip_prefix(".*");
-    let text = shorter
-        .filter(|rest| !rest.starts_with(['?', '+', '*', '{']))
-        .unwrap_or(text);
+    if let Some(after_wildcard) = text.strip_prefix(".*")
+        && !after_wildcard.starts_with(['?', '+', '*', '{'])
+    {
+        text = after_wildcard;
+    }
+
     let is_anchored = text.starts_with('^') && !text.contains('|');
-    let skip = if is_anchored { "" } else { "(?s:.*?)" };
+    let any_prefix = if is_anchored { "" } else { "(?s:.*?)" };
     // The end closes a quotation or a comment that the expression has left open.
-    format!("{settings}\\A{skip}(?:{text}\\E(?x)\n)")
+    format!("{settings}\\A{any_prefix}(?:{text}\\E(?x)\n)")
+}
+
+/// Splits a leading setting such as `(*UTF)` off an expression. Returns the setting without its
+/// punctuation, and the text after it.
+fn split_setting(text: &str) -> Option<(&str, &str)> {
+    let (setting, after_setting) = text.strip_prefix("(*")?.split_once(')')?;
+    let is_setting = setting
+        .chars()
+        .all(|c| matches!(c, 'A'..='Z' | '0'..='9' | '_' | '='));
+    is_setting.then_some((setting, after_setting))
 }
 
 /// Escapes `text`, giving a regular expression that matches it literally.

@@ -7,9 +7,12 @@ use crate::types::{Table, Value};
 /// refused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
+    /// A classic queue, the default.
     #[default]
     Classic,
+    /// A quorum queue, which is always durable and counts its messages' deliveries.
     Quorum,
+    /// A stream, which keeps messages after they are consumed.
     Stream,
 }
 
@@ -32,15 +35,15 @@ impl Kind {
         }
     }
 
-    /// The type with this name.
+    /// Looks a queue type up by its name in `x-queue-type`.
     pub fn from_name(name: &str) -> Option<Self> {
         [Self::Classic, Self::Quorum, Self::Stream]
             .into_iter()
             .find(|kind| kind.name() == name)
     }
 
-    /// The type that these arguments declare; classic by default.
-    pub fn of(arguments: &Table) -> Self {
+    /// The type that a queue's arguments declare in `x-queue-type`; classic by default.
+    pub fn from_arguments(arguments: &Table) -> Self {
         match arguments.get("x-queue-type") {
             Some(Value::LongStr(name)) if name == "quorum" => Self::Quorum,
             Some(Value::LongStr(name)) if name == "stream" => Self::Stream,

@@ -20,13 +20,13 @@ pub enum Reason {
     PreconditionFailed,
     /// A declaration's arguments do not suit the existing object, or its type.
     Conflict,
-    /// There are as many queues, exchanges or virtual hosts as there may be.
+    /// The limit on queues, exchanges or virtual hosts is reached.
     LimitReached,
     /// The virtual host does not exist.
     NoVhost,
     /// The user may not use the virtual host.
     NoVhostAccess,
-    /// There are as many connections, channels, consumers or client properties as there may be.
+    /// The limit on connections, channels, consumers or client properties is reached.
     ClientLimit,
     /// The broker, or this type of queue, has no such feature.
     NotSupported,
@@ -36,8 +36,8 @@ pub enum Reason {
     Forced,
     /// The user's token is no longer valid.
     Expired,
-    /// The user's backend has to be asked first. The client is not told, because its step is
-    /// repeated.
+    /// The user's authorization backend must be asked first. The client never sees this refusal:
+    /// its request is repeated when the backend has answered.
     Undecided,
     /// The cluster cannot perform the request at present.
     InternalError,
@@ -56,6 +56,7 @@ pub struct Refusal {
 }
 
 impl Refusal {
+    /// Creates a refusal with the explanation that the client will see.
     pub fn new(reason: Reason, text: impl Into<String>) -> Self {
         let text = text.into();
         Self { reason, text }

@@ -160,10 +160,11 @@ impl Client {
             _ => stream.into_iter().collect(),
         };
         let offset = [OFFSET_FILTER, &self.position.to_be_bytes()].concat();
-        let filter =
-            Writer::collect(|out| out.map(|map| map.symbol_key("offset").put(Value::of(&offset))));
+        let filter = Writer::collect(|out| {
+            out.map(|map| map.symbol_key("offset").put(Value::from_trusted(&offset)))
+        });
         let filter = if self.purpose == Purpose::Read {
-            Value::of(&filter)
+            Value::from_trusted(&filter)
         } else {
             Value::Null
         };

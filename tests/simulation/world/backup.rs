@@ -236,7 +236,7 @@ impl World {
                         .filter(|(.., is_settled)| *is_settled);
                     tool.file.settled = settled.map(|(id, ..)| id).collect();
                 }
-                match tool.core.replied(&ask, &reply, self.now_ms())? {
+                match tool.core.on_reply(&ask, &reply, self.now_ms())? {
                     Outcome::Part { group, is_first } => {
                         let Ok(Record {
                             kind: Some(Kind::Part(part)),
@@ -275,13 +275,14 @@ impl World {
                         tool.file.names = durable
                             .map(|queue| (queue.group, queue.name.to_string()))
                             .collect();
-                        tool.core.listed(tool.file.names.keys().copied().collect());
+                        tool.core
+                            .on_listing(tool.file.names.keys().copied().collect());
                     }
                     (Ok(_), Some(catalog), Some(ask)) => {
                         let mut deleted = ask.groups.clone();
                         deleted.retain(|group| catalog.queue_by_group(*group).is_none());
                         tool.file.counts.retain(|group, _| !deleted.contains(group));
-                        tool.core.replied(
+                        tool.core.on_reply(
                             &ask,
                             &Reply {
                                 answers: Vec::new(),
@@ -418,7 +419,7 @@ impl World {
                     .filter(|(state, _)| state.count() > 0)
                     .flat_map(|(state, payload)| {
                         message::bundle::messages(payload.clone(), 0, usize::MAX)
-                            .map(move |(nth, payload, _)| (state, u64::from(nth), payload))
+                            .map(move |single| (state, u64::from(single.nth), single.payload))
                     });
             for ((state, nth, payload), offset) in singles.zip(0..) {
                 let id = message::Message::read(&payload)

@@ -43,7 +43,7 @@ impl Modified {
         if map.len() > Self::BYTES_MAX {
             return false;
         }
-        match Value::of(map) {
+        match Value::from_trusted(map) {
             // Keys and values each count as an item.
             Value::Map(items) => items.len() <= 2 * Self::ENTRIES_MAX,
             _ => true,

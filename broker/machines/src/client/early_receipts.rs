@@ -7,37 +7,41 @@
 use warren_proto::queue;
 use warren_proto::record::{Command, Delivery, Events};
 
-use super::{BATCH_BYTES_MAX, QueueClient};
+use super::{BATCH_BYTES_MAX, LeaderTerm, QueueClient};
 
 /// The size limit for an encoded receipt.
 const RECEIPT_BYTES_MAX: usize = 48;
 
 impl QueueClient {
-    /// Whether the session may accept an early delivery. Not from a leader that it has fenced off;
-    /// and not for a consumer whose messages it has given back, because the receipt would come too
-    /// late for that.
+    /// Whether the session may accept an early delivery from the leader that sent `events`.
     pub(super) fn accepts_early(&self, events: &Events, delivery: &Delivery) -> bool {
-        let consumer = self.consumers.get(&delivery.consumer);
-        (events.recovery_epoch, events.term) >= self.fence
-            && !consumer.is_some_and(|consumer| consumer.is_requeuing)
+        let is_fenced_off = LeaderTerm::from_events(events) < self.fence;
+        // The receipt would reach the queue after the command that requeues the consumer's
+        // messages.
+        let is_requeuing = self
+            .consumers
+            .get(&delivery.consumer)
+            .is_some_and(|consumer| consumer.is_requeuing);
+        !is_fenced_off && !is_requeuing
     }
 
-    /// Records an early delivery that the session has accepted.
+    /// Records the receipt for an early delivery that the session has accepted. `is_settled` says
+    /// that the client will not settle the message, as after a basic.get with `no_ack`.
     pub(super) fn add_receipt(&mut self, delivery: &Delivery, is_settled: bool, now_ms: u64) {
         if let Some(last) = self.receipts.last_mut()
-            && delivery.consumer > 0
-            && (last.consumer, last.acquired) == (delivery.consumer, delivery.acquired)
-            && last.delivery + u64::from(last.len) == delivery.delivery_id
-            && last.message + u64::from(last.len) == delivery.seq
+            && continues_receipt(last, delivery)
         {
             last.len += 1;
             return;
         }
+
+        // All pending receipts become one command, which must fit into a batch.
         if self.receipts.len() >= BATCH_BYTES_MAX / RECEIPT_BYTES_MAX {
             self.write_receipts(now_ms);
         }
         self.receipts.push(queue::EarlyReceipt {
             consumer: delivery.consumer,
+            // A consumer's delivery has a `delivery_id`, and the answer to a basic.get a `get_seq`.
             delivery: delivery.delivery_id.max(delivery.get_seq),
             message: delivery.seq,
             len: 1,
@@ -46,25 +50,44 @@ impl QueueClient {
         });
     }
 
+    /// Adds the pending receipts to the current batch, as one command.
     #[inline]
     pub(super) fn write_receipts(&mut self, now_ms: u64) {
-        if !self.receipts.is_empty() {
-            let receipts = std::mem::take(&mut self.receipts);
-            let size = receipts.len() * RECEIPT_BYTES_MAX;
-            self.push_command(now_ms, size, |batch| {
-                batch.push(&Command::EarlyReceipts(queue::EarlyReceipts { receipts }))
-            });
+        if self.receipts.is_empty() {
+            return;
         }
+        // The list must be empty before `push_command`, which calls this function again.
+        let receipts = std::mem::take(&mut self.receipts);
+        let size = receipts.len() * RECEIPT_BYTES_MAX;
+        let command = Command::EarlyReceipts(queue::EarlyReceipts { receipts });
+        self.push_command(now_ms, size, |batch| batch.push(&command));
     }
 
-    /// Answers the handover that began in `term`, unless the session has done so already.
-    pub(super) fn fence(&mut self, events: &Events, term: u64, now_ms: u64) {
-        self.fence = self.fence.max((events.recovery_epoch, events.term));
-        let handover = (events.recovery_epoch, term);
-        if std::mem::replace(&mut self.fenced, handover) != handover {
-            self.push_command(now_ms, 0, |batch| {
-                batch.push(&Command::Fenced(queue::Fenced { term }))
-            });
+    /// Handles a leader's announcement of the handover that began in `term`: refuses early
+    /// deliveries of earlier leaders from now on, and answers, once, behind all pending receipts.
+    pub(super) fn on_handover(&mut self, events: &Events, term: u64, now_ms: u64) {
+        self.fence = self.fence.max(LeaderTerm::from_events(events));
+
+        let handover = LeaderTerm {
+            recovery_epoch: events.recovery_epoch,
+            term,
+        };
+        if self.answered_handover != handover {
+            self.answered_handover = handover;
+            let answer = Command::Fenced(queue::Fenced { term });
+            self.push_command(now_ms, 0, |batch| batch.push(&answer));
         }
     }
+}
+
+/// Whether `delivery` directly follows the run of a consumer's deliveries that `receipt` covers, so
+/// that the receipt can be extended.
+fn continues_receipt(receipt: &queue::EarlyReceipt, delivery: &Delivery) -> bool {
+    let len = u64::from(receipt.len);
+    let is_for_consumer = delivery.consumer > 0;
+    is_for_consumer
+        && receipt.consumer == delivery.consumer
+        && receipt.acquired == delivery.acquired
+        && receipt.delivery + len == delivery.delivery_id
+        && receipt.message + len == delivery.seq
 }

@@ -7,8 +7,8 @@ use warren_proto::record::{Delivery, Events, NumberRange};
 
 use super::stream::StreamReader;
 use super::{
-    Accepted, Attached, NackCause, PendingRequest, QueueClient, QueueNotice, REPEAT_MS,
-    RequestKind, SENT_BYTES_MAX,
+    Accepted, Attached, EndedConsumer, LeaderTerm, NackCause, PendingRequest, QueueClient,
+    QueueNotice, REPEAT_MS, RequestKind, SENT_BYTES_MAX, Unconfirmed,
 };
 
 /// If the queue sends events but reports no newly applied commands for this long, the session
@@ -26,30 +26,35 @@ impl QueueClient {
     /// Handles confirms and replies. The caller then passes each delivery to
     /// [`QueueClient::accept`], and finally calls [`QueueClient::finish`] with the same events.
     pub fn apply(&mut self, events: &Events, now_ms: u64, out: &mut Vec<QueueNotice>) {
+        let is_bare_status =
+            events.refused.is_empty() && events.replies.is_empty() && events.deliveries.is_empty();
         if events.applied > self.applied {
             self.applied = events.applied.min(self.next_seq - 1);
             self.progress_ms = now_ms;
             self.repeats = 0;
             self.forgotten_since_ms = None;
-        } else if events.refused.is_empty()
-            && events.replies.is_empty()
-            && events.deliveries.is_empty()
-        {
+        } else if is_bare_status {
             self.on_no_progress(events.applied, now_ms, out);
         }
+
         self.term = self.term.max(events.term);
         if events.credit > 0 {
             self.credit_bytes = SENT_BYTES_MAX.min(events.credit as usize);
         }
-        self.refusals_received |= !events.refused.is_empty();
-        self.confirm(events, out);
+        if !events.refused.is_empty() {
+            self.refusals_received = true;
+        }
+        self.confirm_applied_publishes(events, out);
+
         for (seq, reply) in &events.replies {
             match &reply.kind {
-                Some(Reply::Handover(handover)) => self.fence(events, handover.term, now_ms),
+                Some(Reply::Handover(handover)) => self.on_handover(events, handover.term, now_ms),
                 Some(Reply::Forgotten(_)) => out.push(QueueNotice::Forgotten),
+                // No request has the sequence number 0.
                 Some(Reply::Answer(notice)) if *seq == 0 => {
-                    out.push(QueueNotice::Told(notice.clone()))
+                    out.push(QueueNotice::Unsolicited(notice.clone()));
                 }
+                // `accept` and `finish` handle these, together with or after the deliveries.
                 Some(
                     Reply::Cancelled(_)
                     | Reply::GetAgain(_)
@@ -57,7 +62,7 @@ impl QueueClient {
                     | Reply::Resynced(_)
                     | Reply::Read(_),
                 ) => {}
-                _ => self.answer(events, *seq, reply, now_ms, out),
+                _ => self.on_reply(events, *seq, reply, now_ms, out),
             }
         }
     }
@@ -65,271 +70,346 @@ impl QueueClient {
     /// Handles the replies in `events` that must be processed after its deliveries, and removes
     /// batches that are no longer needed.
     pub fn finish(&mut self, events: &Events, now_ms: u64, out: &mut Vec<QueueNotice>) {
-        let mut overdue = BTreeMap::<u32, Vec<u64>>::new();
+        let mut overdue_by_consumer = BTreeMap::<u32, Vec<u64>>::new();
         for (seq, reply) in &events.replies {
             match &reply.kind {
-                Some(Reply::Cancelled(_)) => self.answer(events, *seq, reply, now_ms, out),
-                Some(Reply::Read(answer)) => self.on_read(answer, now_ms, out),
-                Some(Reply::GetAgain(_)) => self.get_again(*seq, now_ms),
+                Some(Reply::Cancelled(_)) => self.on_reply(events, *seq, reply, now_ms, out),
+                Some(Reply::Read(answer)) => self.on_read_answer(answer, now_ms, out),
+                Some(Reply::GetAgain(_)) => self.repeat_get(*seq, now_ms),
                 Some(Reply::MoreWaits(more)) if self.consumers.contains_key(&more.consumer) => {
                     out.push(QueueNotice::MoreWaits(more.consumer));
                 }
                 Some(Reply::Granted(granted)) => self.on_granted(granted),
                 Some(Reply::Active(active)) => self.on_active(events, active),
                 Some(Reply::Resynced(resynced)) => {
-                    self.resync_answered(*seq, resynced.is_partial, now_ms)
+                    self.on_resynced(*seq, resynced.is_partial, now_ms);
                 }
-                Some(Reply::ReaderUnknown(unknown)) => {
-                    self.needs_resync |= self.consumers.contains_key(&unknown.consumer)
+                Some(Reply::ReaderUnknown(unknown))
+                    if self.consumers.contains_key(&unknown.consumer) =>
+                {
+                    self.needs_resync = true;
                 }
-                Some(Reply::Overdue(late)) => {
-                    overdue.entry(late.consumer).or_default().push(late.message)
+                Some(Reply::Overdue(overdue)) => {
+                    let messages = overdue_by_consumer.entry(overdue.consumer).or_default();
+                    messages.push(overdue.message);
                 }
-                Some(Reply::ReaderPassed(passed)) => self.reader_passed(passed),
-                Some(Reply::LocalReadEnded(ended)) => self.local_read_ended(ended.consumer),
-                Some(Reply::DeliveriesLost(lost)) => self.skip_lost(lost, now_ms),
+                Some(Reply::ReaderPassed(passed)) => self.on_reader_passed(passed),
+                Some(Reply::LocalReadEnded(ended)) => self.on_local_read_ended(ended.consumer),
+                Some(Reply::DeliveriesLost(lost)) => self.on_deliveries_lost(lost, now_ms),
                 Some(Reply::ConsumerTimedOut(timed_out)) => {
-                    self.consumer_timed_out(events, timed_out.consumer, out)
+                    self.on_consumer_timed_out(events, timed_out.consumer, out);
                 }
                 _ => {}
             }
         }
+
         self.report_credits(out);
-        if !overdue.is_empty() {
-            out.extend(
-                overdue
-                    .into_iter()
-                    .map(|(consumer, messages)| QueueNotice::Overdue(consumer, messages)),
-            );
+        // This runs for all events, and the check is cheaper than consuming an empty map.
+        if !overdue_by_consumer.is_empty() {
+            for (consumer, messages) in overdue_by_consumer {
+                out.push(QueueNotice::Overdue(consumer, messages));
+            }
         }
         self.drop_applied();
     }
 
+    /// Handles a leader's report that it has cancelled a consumer because of a timeout.
+    ///
     /// A leader also reports a timeout when it is asked about a consumer that it does not know yet.
     /// So the report only counts if it is surely later than the consumer's start. Otherwise the
     /// session asks again.
-    fn consumer_timed_out(&mut self, events: &Events, consumer: u32, out: &mut Vec<QueueNotice>) {
-        let Some(attached) = self
-            .consumers
-            .get(&consumer)
-            .and_then(|state| state.attached)
-        else {
+    fn on_consumer_timed_out(
+        &mut self,
+        events: &Events,
+        consumer: u32,
+        out: &mut Vec<QueueNotice>,
+    ) {
+        let state = self.consumers.get(&consumer);
+        let Some(attached) = state.and_then(|state| state.attached) else {
             return;
         };
-        let is_start = |(seq, reply): &(u64, queue::Reply)| {
+
+        let is_from_earlier_leader = LeaderTerm::from_events(events) < attached.leader;
+        let came_with_start = events.replies.iter().any(|(seq, reply)| {
             *seq == attached.seq && matches!(reply.kind, Some(Reply::Attached(_)))
-        };
-        if (events.recovery_epoch, events.term) < attached.leader
-            || events.replies.iter().any(is_start)
-        {
+        });
+        if is_from_earlier_leader || came_with_start {
             self.needs_resync = true;
             return;
         }
+
         self.end_consumer(consumer);
         out.push(QueueNotice::ConsumerTimedOut(consumer));
     }
 
-    /// Goes on behind lost deliveries if the consumer waits for one, and asks again for those that
-    /// came after them.
-    fn skip_lost(&mut self, lost: &queue::DeliveriesLost, now_ms: u64) {
-        let state = self.consumers.get_mut(&lost.consumer);
-        let Some(state) = state.filter(|state| (lost.first..lost.end).contains(&state.next)) else {
+    /// Handles a report of deliveries whose messages are lost. If the consumer waits for one of
+    /// them, it skips them, and the session asks again for those that came after them.
+    fn on_deliveries_lost(&mut self, lost: &queue::DeliveriesLost, now_ms: u64) {
+        let Some(consumer) = self.consumers.get_mut(&lost.consumer) else {
             return;
         };
-        let lost_before = state.lost;
-        state.lost += lost.end - std::mem::replace(&mut state.next, lost.end);
+        if !(lost.first..lost.end).contains(&consumer.next_delivery) {
+            return;
+        }
+
+        let previously_lost = consumer.lost_deliveries;
+        consumer.lost_deliveries += lost.end - consumer.next_delivery;
+        consumer.next_delivery = lost.end;
         self.needs_resync = true;
-        // The lost deliveries have used up link credit in the queue, but not in the client.
-        if state.credit.is_link {
-            let grant = state.credit.grant;
-            self.grant(
-                lost.consumer,
-                grant.upto.saturating_sub(lost_before),
-                grant.drain,
-                grant.echo > 0,
-                now_ms,
-            );
+
+        // The lost deliveries have used up link credit in the queue, but not in the client. So the
+        // client's own limit is granted again, and `grant` adds the new number of lost deliveries.
+        if consumer.credit.is_link {
+            let grant = consumer.credit.grant;
+            let client_upto = grant.upto.saturating_sub(previously_lost);
+            let wants_echo = grant.echo > 0;
+            self.grant(lost.consumer, client_upto, grant.drain, wants_echo, now_ms);
         }
     }
 
-    fn end_consumer(&mut self, consumer: u32) {
-        if let Some(consumer_state) = self.consumers.remove(&consumer)
-            && consumer_state.reader.is_none()
-        {
-            self.ended_consumers
-                .push_back((consumer, consumer_state.next));
-            let misses_deliveries = self.is_behind || self.pending_resync.is_some();
-            let max = if misses_deliveries {
-                ENDED_WHILE_BEHIND_MAX
-            } else {
-                ENDED_MAX
-            };
-            while self.ended_consumers.len() > max {
-                self.ended_consumers.pop_front();
-            }
+    /// Removes a consumer, and remembers it for a while in order to requeue its late deliveries.
+    fn end_consumer(&mut self, id: u32) {
+        let Some(consumer) = self.consumers.remove(&id) else {
+            return;
+        };
+        // A stream's messages are never requeued.
+        if consumer.reader.is_some() {
+            return;
+        }
+
+        self.ended_consumers.push_back(EndedConsumer {
+            id,
+            next_delivery: consumer.next_delivery,
+        });
+        let misses_deliveries = self.is_behind || self.pending_resync.is_some();
+        let len_max = if misses_deliveries {
+            ENDED_WHILE_BEHIND_MAX
+        } else {
+            ENDED_MAX
+        };
+        while self.ended_consumers.len() > len_max {
+            self.ended_consumers.pop_front();
         }
     }
 
-    /// Decides what to do with one delivery from `events`.
+    /// Decides what to do with one delivery from `events`, so that each is passed on once and in
+    /// order.
     pub fn accept(&mut self, events: &Events, delivery: &Delivery, now_ms: u64) -> Accepted {
+        let answers_get = delivery.consumer == 0;
         if delivery.is_early && !self.accepts_early(events, delivery) {
-            self.needs_resync |= delivery.consumer > 0;
+            if !answers_get {
+                self.needs_resync = true;
+            }
             return Accepted::Drop;
         }
-        if delivery.consumer == 0 {
-            let Some(at) = self.find_request(delivery.get_seq) else {
-                return Accepted::Drop;
-            };
-            let PendingRequest { channel, get, .. } = self.requests[at];
-            self.requests.remove(at);
-            if let Some(get) = get.filter(|get| delivery.is_early && get.peek_position == 0) {
-                self.add_receipt(delivery, get.no_ack, now_ms);
-            }
-            self.progress_ms = now_ms;
-            let ready = events
-                .replies
-                .iter()
-                .find_map(|(seq, reply)| match &reply.kind {
-                    Some(Reply::GetOk(ok)) if *seq == delivery.get_seq => Some(ok.ready),
-                    _ => None,
-                });
-            self.reads.expects_messages = ready > Some(0);
-            return Accepted::Got(channel, ready.unwrap_or(0));
+        if answers_get {
+            return self.accept_get_answer(events, delivery, now_ms);
         }
-        if let Some(consumer_state) = self.consumers.get_mut(&delivery.consumer) {
-            let is_old = match &consumer_state.reader {
-                Some(reader) => reader.has_passed(delivery),
-                None => delivery.delivery_id < consumer_state.next,
-            };
-            if is_old {
-                return Accepted::Drop;
-            }
-            let is_next = consumer_state.credit.allows(delivery)
-                && delivery.delivery_id == consumer_state.next;
-            let follows = match &mut consumer_state.reader {
-                Some(reader) => is_next && reader.accept(delivery, &mut self.delivered_locally),
-                None => is_next,
-            };
-            if !follows || consumer_state.attached.is_none() {
-                self.needs_resync = true;
-                return Accepted::Drop;
-            }
-            consumer_state.next += 1;
-            self.delivered_ms = now_ms;
-            self.has_new_delivery = true;
-            if delivery.is_early {
-                self.add_receipt(delivery, false, now_ms);
-                self.end_drain_early(delivery);
-            }
-            return Accepted::Deliver;
+        let Some(consumer) = self.consumers.get_mut(&delivery.consumer) else {
+            return self.accept_after_consumer_ended(delivery, now_ms);
+        };
+
+        let is_duplicate = match &consumer.reader {
+            Some(reader) => reader.has_passed(delivery),
+            None => delivery.delivery_id < consumer.next_delivery,
+        };
+        if is_duplicate {
+            return Accepted::Drop;
         }
-        match self
-            .ended_consumers
-            .iter_mut()
-            .find(|(consumer, _)| *consumer == delivery.consumer)
+
+        let is_expected = consumer.attached.is_some()
+            && delivery.delivery_id == consumer.next_delivery
+            && consumer.credit.allows(delivery)
+            && consumer
+                .reader
+                .as_ref()
+                .is_none_or(|reader| reader.is_next(delivery));
+        if !is_expected {
+            self.needs_resync = true;
+            return Accepted::Drop;
+        }
+
+        if let Some(reader) = &mut consumer.reader {
+            reader.accept(delivery, &mut self.delivered_locally);
+        }
+        consumer.next_delivery += 1;
+        self.record_new_delivery(now_ms);
+        if delivery.is_early {
+            let is_settled = false;
+            self.add_receipt(delivery, is_settled, now_ms);
+            self.end_drain_early(delivery);
+        }
+        Accepted::Deliver
+    }
+
+    /// Accepts a delivery that answers a basic.get, if that request still waits.
+    fn accept_get_answer(&mut self, events: &Events, delivery: &Delivery, now_ms: u64) -> Accepted {
+        let Some(request) = self.take_request(delivery.get_seq) else {
+            return Accepted::Drop;
+        };
+        // A get that only peeks does not take the message, so it needs no receipt.
+        if delivery.is_early
+            && let Some(get) = request.get
+            && get.peek_position == 0
         {
-            Some((_, next)) if delivery.delivery_id >= *next => {
-                *next = delivery.delivery_id + 1;
-                self.delivered_ms = now_ms;
-                self.has_new_delivery = true;
-                Accepted::Return
-            }
-            _ => Accepted::Drop,
+            self.add_receipt(delivery, get.no_ack, now_ms);
         }
+        self.progress_ms = now_ms;
+
+        let reported_ready = events
+            .replies
+            .iter()
+            .find_map(|(seq, reply)| match &reply.kind {
+                Some(Reply::GetOk(get_ok)) if *seq == delivery.get_seq => Some(get_ok.ready),
+                _ => None,
+            });
+        let ready = reported_ready.unwrap_or(0);
+        self.reads.expects_messages = ready > 0;
+        Accepted::Got(request.channel, ready)
+    }
+
+    /// Decides about a delivery for a consumer that is not running. It must be requeued if the
+    /// consumer has ended recently and the delivery is not a duplicate.
+    fn accept_after_consumer_ended(&mut self, delivery: &Delivery, now_ms: u64) -> Accepted {
+        let mut ended_consumers = self.ended_consumers.iter_mut();
+        let Some(consumer) = ended_consumers.find(|ended| ended.id == delivery.consumer) else {
+            return Accepted::Drop;
+        };
+        if delivery.delivery_id < consumer.next_delivery {
+            return Accepted::Drop;
+        }
+
+        consumer.next_delivery = delivery.delivery_id + 1;
+        self.record_new_delivery(now_ms);
+        Accepted::Return
+    }
+
+    /// Records a delivery that is not a duplicate, which shows that the leader is working.
+    #[inline]
+    fn record_new_delivery(&mut self, now_ms: u64) {
+        self.delivered_ms = now_ms;
+        self.has_new_delivery = true;
     }
 
     /// Handles events that report no newly applied commands: the queue has received a batch twice,
-    /// or has missed one.
+    /// or has missed one. `applied` is the last command that it says it has applied.
     fn on_no_progress(&mut self, applied: u64, now_ms: u64, out: &mut Vec<QueueNotice>) {
         if self.unapplied.is_empty() {
             return;
         }
+
         if applied < self.applied {
             // A late event from a former leader can also report too few applied commands, so wait
             // before concluding that the queue has lost the session.
-            let since = *self.forgotten_since_ms.get_or_insert(now_ms);
-            if now_ms >= since.max(self.progress_ms) + FORGOTTEN_MS {
+            let since_ms = *self.forgotten_since_ms.get_or_insert(now_ms);
+            if now_ms >= since_ms.max(self.progress_ms) + FORGOTTEN_MS {
                 out.push(QueueNotice::Forgotten);
             }
-        } else if now_ms >= self.progress_ms + STUCK_MS && now_ms >= self.rewound_ms + REPEAT_MS {
-            self.send_again(now_ms);
+            return;
+        }
+
+        let is_stuck = now_ms >= self.progress_ms + STUCK_MS;
+        let may_repeat = now_ms >= self.rewound_ms + REPEAT_MS;
+        if is_stuck && may_repeat {
+            self.mark_all_unsent(now_ms);
         }
     }
 
-    fn confirm(&mut self, events: &Events, out: &mut Vec<QueueNotice>) {
-        let mut refused = events.refused.clone();
-        refused.sort_unstable_by_key(|range| (range.first, range.len));
-        let is_refused = |seq: u64| {
-            let before = refused.partition_point(|range| range.first <= seq);
-            let range = before.checked_sub(1).map(|last| refused[last]);
-            range.is_some_and(|range| seq - range.first < u64::from(range.len))
-        };
-        while let Some(range) = self.unconfirmed.front_mut()
-            && range.seq <= self.applied
-        {
-            let covered = (self.applied - range.seq + 1).min(u64::from(range.len)) as u32;
-            let seq = range.seq;
-            let tag = range.tag;
-            let channel = range.channel;
-            if covered == range.len {
-                self.unconfirmed.pop_front();
+    /// Reports the outcome of all unconfirmed publishes that the queue has applied by now.
+    fn confirm_applied_publishes(&mut self, events: &Events, out: &mut Vec<QueueNotice>) {
+        let mut refused_seqs = events.refused.clone();
+        refused_seqs.sort_unstable_by_key(|range| (range.first, range.len));
+
+        while let Some(run) = self.take_applied_publishes() {
+            if refused_seqs.is_empty() {
+                out.push(QueueNotice::Confirmed(run.channel, run.tags()));
             } else {
-                range.seq += u64::from(covered);
-                range.tag += u64::from(covered);
-                range.len -= covered;
+                self.confirm_or_refuse(run, &refused_seqs, events, out);
             }
-            if refused.is_empty() {
-                out.push(QueueNotice::Confirmed(
-                    channel,
-                    NumberRange {
-                        first: tag,
-                        len: covered,
-                    },
+        }
+    }
+
+    /// Removes the oldest run of unconfirmed publishes, as far as the queue has applied it.
+    #[inline]
+    fn take_applied_publishes(&mut self) -> Option<Unconfirmed> {
+        let run = self.unconfirmed.front_mut()?;
+        if run.seq > self.applied {
+            return None;
+        }
+        let applied_len = (self.applied - run.seq + 1).min(u64::from(run.len)) as u32;
+        if applied_len == run.len {
+            return self.unconfirmed.pop_front();
+        }
+
+        let applied_part = Unconfirmed {
+            len: applied_len,
+            ..*run
+        };
+        run.seq += u64::from(applied_len);
+        run.tag += u64::from(applied_len);
+        run.len -= applied_len;
+        Some(applied_part)
+    }
+
+    /// Reports each publish of an applied `run` as confirmed, unless its sequence number is in the
+    /// sorted `refused_seqs`.
+    fn confirm_or_refuse(
+        &self,
+        run: Unconfirmed,
+        refused_seqs: &[NumberRange],
+        events: &Events,
+        out: &mut Vec<QueueNotice>,
+    ) {
+        let mut confirmed_tags = Vec::new();
+        let mut refused_tags = Vec::new();
+        for offset in 0..u64::from(run.len) {
+            if ranges_contain(refused_seqs, run.seq + offset) {
+                NumberRange::push(&mut refused_tags, run.tag + offset);
+            } else {
+                NumberRange::push(&mut confirmed_tags, run.tag + offset);
+            }
+        }
+
+        for tags in confirmed_tags {
+            out.push(QueueNotice::Confirmed(run.channel, tags));
+        }
+        let is_deleted = events
+            .replies
+            .iter()
+            .any(|(_, reply)| matches!(reply.kind, Some(Reply::Deleted(_))));
+        for tags in refused_tags {
+            if is_deleted {
+                out.push(QueueNotice::Lost(run.channel, tags));
+            } else {
+                out.push(QueueNotice::Refused(
+                    run.channel,
+                    tags,
+                    NackCause::Full(self.group),
                 ));
-                continue;
             }
-            let mut confirmed = Vec::new();
-            let mut not_accepted = Vec::new();
-            for n in 0..u64::from(covered) {
-                let seq = seq + n;
-                NumberRange::push(
-                    if is_refused(seq) {
-                        &mut not_accepted
-                    } else {
-                        &mut confirmed
-                    },
-                    tag + n,
-                );
-            }
-            out.extend(
-                confirmed
-                    .into_iter()
-                    .map(|range| QueueNotice::Confirmed(channel, range)),
-            );
-            let mut replies = events.replies.iter();
-            let has_ended = replies.any(|(_, reply)| matches!(reply.kind, Some(Reply::Deleted(_))));
-            out.extend(not_accepted.into_iter().map(|range| match has_ended {
-                true => QueueNotice::Lost(channel, range),
-                false => QueueNotice::Refused(channel, range, NackCause::Full(self.group)),
-            }));
         }
     }
 
-    /// Repeats a basic.get that still waits for its answer, as a new command.
-    fn get_again(&mut self, seq: u64, now_ms: u64) {
-        if let Some(request) = self
-            .find_request(seq)
-            .and_then(|at| self.requests.remove(at))
-        {
-            self.ask_again(request, now_ms);
+    /// Repeats the basic.get with the sequence number `seq` as a new command, if it still waits for
+    /// its answer.
+    fn repeat_get(&mut self, seq: u64, now_ms: u64) {
+        if let Some(request) = self.take_request(seq) {
+            self.ask_by_command(request, now_ms);
         }
     }
 
-    fn find_request(&self, seq: u64) -> Option<usize> {
-        self.requests.iter().position(|request| request.seq == seq)
+    /// Removes the request with the sequence number `seq` from those that wait for a reply.
+    fn take_request(&mut self, seq: u64) -> Option<PendingRequest> {
+        let index = self
+            .requests
+            .iter()
+            .position(|request| request.seq == seq)?;
+        self.requests.remove(index)
     }
 
-    fn answer(
+    /// Handles the reply to the request `seq`, and reports it to the request's channel. Ignores it
+    /// if no such request waits.
+    fn on_reply(
         &mut self,
         events: &Events,
         seq: u64,
@@ -337,43 +417,55 @@ impl QueueClient {
         now_ms: u64,
         out: &mut Vec<QueueNotice>,
     ) {
-        let Some(kind) = &reply.kind else { return };
-        let Some(at) = self.find_request(seq) else {
-            return;
-        };
-        let Some(request) = self.requests.remove(at) else {
+        let Some(reply) = &reply.kind else { return };
+        let Some(request) = self.take_request(seq) else {
             return;
         };
         self.progress_ms = now_ms;
-        match (request.asked, kind) {
-            (RequestKind::Attach(consumer), Reply::Attached(attached)) => {
-                self.is_stream |= attached.offset.is_some();
-                if let Some(consumer_state) = self.consumers.get_mut(&consumer) {
-                    let leader = (events.recovery_epoch, events.term);
-                    consumer_state.attached = Some(Attached { leader, seq });
-                    consumer_state.reader = attached
-                        .offset
-                        .map(|offset| StreamReader::new(offset, consumer_state));
+
+        match request.kind {
+            RequestKind::Attach(id) => {
+                if let Reply::Attached(attached) = reply {
+                    let leader = LeaderTerm::from_events(events);
+                    self.start_consumer(id, Attached { leader, seq }, attached.offset);
+                } else {
+                    // The queue has refused the consumer.
+                    self.consumers.remove(&id);
                 }
             }
-            (RequestKind::Attach(consumer), _) => {
-                self.consumers.remove(&consumer);
-            }
-            (RequestKind::Cancel(consumer), _) => self.end_consumer(consumer),
-            (RequestKind::Get, _) => self.reads.expects_messages = false,
-            (
-                RequestKind::Purge
-                | RequestKind::Stat
-                | RequestKind::Use
-                | RequestKind::Delete
-                | RequestKind::Call(_),
-                _,
-            ) => {}
+            RequestKind::Cancel(id) => self.end_consumer(id),
+            // A message would have come as a delivery, so this basic.get has found none.
+            RequestKind::Get => self.reads.expects_messages = false,
+            RequestKind::Purge
+            | RequestKind::Stat
+            | RequestKind::Use
+            | RequestKind::Delete
+            | RequestKind::Call(_) => {}
         }
         out.push(QueueNotice::Reply(
             request.channel,
-            request.asked,
-            kind.clone(),
+            request.kind,
+            reply.clone(),
         ));
     }
+
+    /// Records that the queue has started the consumer `id`. Only a stream gives a `stream_offset`:
+    /// the one at which the consumer begins.
+    fn start_consumer(&mut self, id: u32, attached: Attached, stream_offset: Option<u64>) {
+        if stream_offset.is_some() {
+            self.is_stream = true;
+        }
+        if let Some(consumer) = self.consumers.get_mut(&id) {
+            consumer.attached = Some(attached);
+            consumer.reader = stream_offset.map(|offset| StreamReader::new(offset, consumer));
+        }
+    }
+}
+
+/// Whether `number` is in one of the `ranges`, which must be sorted.
+fn ranges_contain(ranges: &[NumberRange], number: u64) -> bool {
+    let candidates = &ranges[..ranges.partition_point(|range| range.first <= number)];
+    candidates
+        .last()
+        .is_some_and(|range| number - range.first < u64::from(range.len))
 }

@@ -8,14 +8,17 @@ use bytes::Bytes;
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::{BatchWriter, Command};
 
-use super::{ChannelId, PendingRequest, QueueClient, QueueNotice, RequestKind};
+use super::{ChannelId, PendingRequest, QueueClient, QueueNotice, RequestKind, SILENCE_MS};
 
+/// The reads of one session at one queue.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    /// The unanswered reads. Their sequence numbers count reads, not commands.
+    /// The unanswered reads, oldest first. Their sequence numbers count reads, not commands.
     pub(super) pending: Vec<PendingRequest>,
-    last: u64,
-    last_sent: u64,
+    /// The number of the latest read.
+    last_number: u64,
+    /// The number of the latest read that was sent.
+    last_sent_number: u64,
     /// Whether the latest basic.get has left messages, so that a read would only delay the next
     /// one.
     pub(super) expects_messages: bool,
@@ -24,90 +27,119 @@ pub(super) struct Reads {
 }
 
 impl QueueClient {
-    /// Like [`QueueClient::ask`] with a basic.get, or else with [`Command::Stat`], but tries a read
-    /// first. Only for durable queues.
+    /// Requests a message (`get`), or the queue's counts if `get` is `None`. Tries a read first,
+    /// unless it is likely to need a command anyway. The reply is reported as for
+    /// [`QueueClient::ask`]. Only for durable queues.
     pub fn read(&mut self, channel: ChannelId, get: Option<queue::Get>, now_ms: u64) {
         self.write_settlements(now_ms);
-        let (asked, is_command) = match get {
+        let (kind, needs_command) = match get {
             Some(_) => (RequestKind::Get, self.reads.expects_messages),
             // Clients ask for a count to make sure that their acknowledgements are stored.
             None => (RequestKind::Stat, self.reads.settled_seq > self.applied),
         };
-        self.reads.last += 1;
+
+        self.reads.last_number += 1;
         let request = PendingRequest {
-            seq: self.reads.last,
-            asked,
+            seq: self.reads.last_number,
+            kind,
             channel,
             since_ms: now_ms,
             get,
         };
-        if is_command {
-            self.ask_again(request, now_ms)
+        if needs_command {
+            self.ask_by_command(request, now_ms);
         } else {
-            self.reads.pending.push(request)
+            self.reads.pending.push(request);
         }
     }
 
-    /// Passes the unsent reads to `send`, until that fails. Does nothing until all commands are
-    /// sent.
+    /// Passes the unsent reads to `send`. Does nothing while a sealed batch is unsent, because a
+    /// read must follow the session's earlier commands.
+    ///
+    /// # Errors
+    ///
+    /// The first error of `send`. That read and the later ones stay unsent.
     #[inline]
     pub fn send_reads<E>(&mut self, mut send: impl FnMut(Bytes) -> Result<(), E>) -> Result<(), E> {
+        if self.has_unsent() {
+            return Ok(());
+        }
+
         for request in &self.reads.pending {
-            if request.seq > self.reads.last_sent && self.sent == self.unapplied.len() {
-                let read = queue::Read {
-                    number: request.seq,
-                    after: self.next_seq - 1,
-                    is_get: request.get.is_some(),
-                };
-                let mut batch = BatchWriter::new(self.session, 0);
-                batch.push(&Command::Read(read));
-                send(batch.finish())?;
-                self.reads.last_sent = request.seq;
+            if request.seq <= self.reads.last_sent_number {
+                continue;
             }
+            let read = queue::Read {
+                number: request.seq,
+                after: self.next_seq - 1,
+                is_get: request.get.is_some(),
+            };
+            // A read is not a numbered command, so its batch has the sequence number 0.
+            let mut batch = BatchWriter::new(self.session, 0);
+            batch.push(&Command::Read(read));
+            send(batch.finish())?;
+            self.reads.last_sent_number = request.seq;
         }
         Ok(())
     }
 
-    pub(super) fn on_read(
+    /// Handles the leader's answer to a read. An answer without counts means that the leader needs
+    /// a command instead.
+    pub(super) fn on_read_answer(
         &mut self,
         answer: &queue::ReadAnswer,
         now_ms: u64,
         out: &mut Vec<QueueNotice>,
     ) {
-        let Some(at) = self
-            .reads
-            .pending
+        let pending = &mut self.reads.pending;
+        let Some(index) = pending
             .iter()
             .position(|request| request.seq == answer.number)
         else {
             return;
         };
-        let request = self.reads.pending.remove(at);
+        let request = pending.remove(index);
+
         let Some(stats) = answer.stats else {
-            return self.ask_again(request, now_ms);
+            self.ask_by_command(request, now_ms);
+            return;
         };
-        let reply = request
-            .get
-            .map_or(Reply::Stats(stats), |_| Reply::GetEmpty(queue::GetEmpty {}));
-        out.push(QueueNotice::Reply(request.channel, request.asked, reply));
+        let reply = match request.get {
+            Some(_) => Reply::GetEmpty(queue::GetEmpty {}),
+            None => Reply::Stats(stats),
+        };
+        out.push(QueueNotice::Reply(request.channel, request.kind, reply));
     }
 
-    /// Turns the reads into commands, those that were sent or else all.
-    pub(super) fn give_up_reads(&mut self, only_sent: bool, now_ms: u64) {
-        let len = self
-            .reads
-            .pending
-            .partition_point(|request| !only_sent || request.seq <= self.reads.last_sent);
-        for request in self.reads.pending.drain(..len).collect::<Vec<_>>() {
-            self.ask_again(request, now_ms);
+    /// Turns all reads into commands if the oldest has waited too long for its answer.
+    pub(super) fn time_out_reads(&mut self, now_ms: u64) {
+        if let Some(oldest) = self.reads.pending.first()
+            && now_ms >= oldest.since_ms + SILENCE_MS
+        {
+            self.give_up_reads(self.reads.pending.len(), now_ms);
         }
     }
 
-    /// Adds a new command for a basic.get or a count.
-    pub(super) fn ask_again(&mut self, request: PendingRequest, now_ms: u64) {
-        let seq = self.push_command(now_ms, 0, |batch| {
-            batch.push(&request.get.map_or(Command::Stat, Command::Get))
-        });
+    /// Turns the reads that were sent into commands, because their answers may be lost.
+    pub(super) fn give_up_sent_reads(&mut self, now_ms: u64) {
+        let was_sent = |request: &PendingRequest| request.seq <= self.reads.last_sent_number;
+        let sent_count = self.reads.pending.partition_point(was_sent);
+        self.give_up_reads(sent_count, now_ms);
+    }
+
+    /// Turns the oldest `count` reads into commands.
+    fn give_up_reads(&mut self, count: usize, now_ms: u64) {
+        let requests: Vec<_> = self.reads.pending.drain(..count).collect();
+        for request in requests {
+            self.ask_by_command(request, now_ms);
+        }
+    }
+
+    /// Adds a new command for a `request` that is a basic.get or a count. The request keeps the
+    /// time from which its timeout runs.
+    pub(super) fn ask_by_command(&mut self, request: PendingRequest, now_ms: u64) {
+        let command = request.get.map_or(Command::Stat, Command::Get);
+        let seq = self.push_command(now_ms, 0, |batch| batch.push(&command));
         self.requests.push_back(PendingRequest { seq, ..request });
     }
 }

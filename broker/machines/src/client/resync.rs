@@ -8,21 +8,30 @@
 use warren_proto::queue;
 use warren_proto::record::{Delivery, Events};
 
-use super::{PendingResync, QueueClient, REPEAT_MS, Reply, Share};
+use super::{PendingResync, QueueClient, REPEAT_MS, ReaderShare, Reply, ResyncPurpose};
 
 /// The maximum total size of the deliveries that one resync request asks for.
 const RESYNC_BYTES_MAX: u64 = 4 << 20;
 
 impl QueueClient {
-    /// Skips a delivery for which the connection has no room. Returns false if it must be passed to
-    /// [`QueueClient::accept`] all the same: only deliveries to running consumers can be fetched
-    /// later.
+    /// Tries to skip a delivery for which the connection has no room, in order to fetch it later.
+    ///
+    /// Returns whether it was skipped. That is only possible for a consumer that keeps running; any
+    /// other delivery must be passed to [`QueueClient::accept`].
     pub fn skip(&mut self, events: &Events, delivery: &Delivery) -> bool {
-        let ends_consumer = |(_, reply): &(u64, queue::Reply)| matches!(reply.kind, Some(Reply::ConsumerTimedOut(ended)) if ended.consumer == delivery.consumer);
-        let can_skip = self.consumers.contains_key(&delivery.consumer)
-            && !events.replies.iter().any(ends_consumer);
-        self.is_behind |= can_skip;
-        can_skip
+        if !self.consumers.contains_key(&delivery.consumer) {
+            return false;
+        }
+        for (_, reply) in &events.replies {
+            if let Some(Reply::ConsumerTimedOut(timed_out)) = &reply.kind
+                && timed_out.consumer == delivery.consumer
+            {
+                return false;
+            }
+        }
+
+        self.is_behind = true;
+        true
     }
 
     /// Whether there are skipped deliveries that [`QueueClient::fetch_skipped`] has yet to request.
@@ -44,7 +53,7 @@ impl QueueClient {
     pub fn fetch_skipped(
         &mut self,
         bytes_max: u64,
-        share: Share,
+        share: ReaderShare,
         now_ms: u64,
     ) -> Option<queue::Resync> {
         self.is_behind = false;
@@ -55,63 +64,79 @@ impl QueueClient {
 
     /// Returns the resync request to send, if one is due. It names the next expected delivery of
     /// each consumer. It is due again until the leader has answered.
-    pub fn take_resync(&mut self, share: Share, now_ms: u64) -> Option<queue::Resync> {
-        let may_repeat = self.resynced_ms == 0 || now_ms >= self.resynced_ms + REPEAT_MS;
-        let is_silent = self
-            .pending_resync
-            .is_some_and(|pending| self.is_silent(pending.since_ms, now_ms));
-        if self.is_behind || !((self.needs_resync && may_repeat) || is_silent) {
+    pub fn take_resync(&mut self, share: ReaderShare, now_ms: u64) -> Option<queue::Resync> {
+        // A session that is behind asks through `fetch_skipped`, when its client has room again.
+        if self.is_behind {
             return None;
         }
-        self.repeats = self
-            .repeats
-            .saturating_add(u8::from(is_silent && !self.needs_resync));
+
+        let may_repeat = self.resynced_ms == 0 || now_ms >= self.resynced_ms + REPEAT_MS;
+        let is_wanted = self.needs_resync && may_repeat;
+        let is_overdue = self
+            .pending_resync
+            .is_some_and(|pending| self.is_silent(pending.since_ms, now_ms));
+        if !is_wanted && !is_overdue {
+            return None;
+        }
+
+        // Back off if the request is only a repetition of an unanswered one.
+        if is_overdue && !self.needs_resync {
+            self.repeats = self.repeats.saturating_add(1);
+        }
         self.start_resync(share, now_ms)
     }
 
+    /// Whether a resync could bring anything: deliveries for a running or ended consumer, or the
+    /// news that the queue has ended the session's registration.
     pub(super) fn has_use_for_resync(&self) -> bool {
         self.is_registered || !self.consumers.is_empty() || !self.ended_consumers.is_empty()
     }
 
-    fn start_resync(&mut self, share: Share, now_ms: u64) -> Option<queue::Resync> {
+    /// Builds a request for the missing deliveries of all consumers, which replaces any pending
+    /// one. Returns `None` if a resync is of no use.
+    fn start_resync(&mut self, share: ReaderShare, now_ms: u64) -> Option<queue::Resync> {
         self.needs_resync = false;
         self.pending_resync = None;
         if !self.has_use_for_resync() {
             return None;
         }
         self.resynced_ms = now_ms;
-        let live = self.consumers.iter_mut();
-        let live = live.map(
-            |(&consumer, consumer_state)| match &mut consumer_state.reader {
-                Some(reader) => reader.restart(consumer, consumer_state.next, share),
-                None => delivery_request(consumer, consumer_state.next),
-            },
-        );
-        let ended_consumers = self
-            .ended_consumers
-            .iter()
-            .map(|(consumer, next)| delivery_request(*consumer, *next));
-        let consumers = live.chain(ended_consumers).collect();
-        Some(self.resync_request(consumers, true, now_ms))
+
+        let mut requests = Vec::with_capacity(self.consumers.len() + self.ended_consumers.len());
+        for (&id, consumer) in &mut self.consumers {
+            let request = match &mut consumer.reader {
+                Some(reader) => reader.restart(id, consumer.next_delivery, share),
+                None => delivery_request(id, consumer.next_delivery),
+            };
+            requests.push(request);
+        }
+        for ended in &self.ended_consumers {
+            requests.push(delivery_request(ended.id, ended.next_delivery));
+        }
+        Some(self.resync_request(requests, ResyncPurpose::RepeatDeliveries, now_ms))
     }
 
+    /// Builds the next numbered resync message for these `consumers`, and records it as pending.
     pub(super) fn resync_request(
         &mut self,
         mut consumers: Vec<queue::ResyncConsumer>,
-        is_resync: bool,
+        purpose: ResyncPurpose,
         now_ms: u64,
     ) -> queue::Resync {
-        consumers.sort_unstable_by_key(|consumer| consumer.consumer);
-        self.resyncs += 1;
+        // New credit must not postpone the timeout of a request that is still unanswered.
         let since_ms = match self.pending_resync {
-            Some(pending) if !is_resync => pending.since_ms,
+            Some(pending) if purpose == ResyncPurpose::GrantCredit => pending.since_ms,
             _ => now_ms,
         };
+        self.resyncs += 1;
         self.pending_resync = Some(PendingResync {
             number: self.resyncs,
             since_ms,
-            is_resync,
+            purpose,
         });
+
+        consumers.sort_unstable_by_key(|consumer| consumer.consumer);
+        let oldest_request = self.requests.front();
         let mut request = queue::Resync {
             node: self.session.node,
             incarnation: self.session.incarnation,
@@ -119,28 +144,33 @@ impl QueueClient {
             consumers,
             number: self.resyncs,
             bytes_max: RESYNC_BYTES_MAX,
-            first_get: self
-                .requests
-                .front()
-                .map_or(self.next_seq, |request| request.seq),
+            first_get: oldest_request.map_or(self.next_seq, |request| request.seq),
             ..queue::Resync::default()
         };
         self.separate_local(&mut request);
         request
     }
 
-    /// Handles the answer to a resync request or to stream credit.
-    pub(super) fn resync_answered(&mut self, number: u64, is_partial: bool, now_ms: u64) {
-        self.is_behind |= is_partial;
+    /// Handles the answer to the resync request or stream credit with this `number`. `is_partial`
+    /// says that the leader has left deliveries out.
+    pub(super) fn on_resynced(&mut self, number: u64, is_partial: bool, now_ms: u64) {
+        if is_partial {
+            self.is_behind = true;
+        }
         let Some(pending) = &mut self.pending_resync else {
             return;
         };
+
         if number < pending.number {
+            // The leader is alive and works through earlier requests, so the timeout starts anew.
             pending.since_ms = now_ms;
         } else if number == pending.number {
             self.pending_resync = None;
-            self.repeats *= u8::from(!self.unapplied.is_empty());
-            self.credit_confirmed();
+            // Unapplied batches keep their back-off.
+            if self.unapplied.is_empty() {
+                self.repeats = 0;
+            }
+            self.mark_stream_credit_confirmed();
         }
     }
 }

@@ -6,77 +6,89 @@
 //! the leader outside its numbered batches, and repeats them until the leader has answered.
 //!
 //! If the session's node has a follower of the stream, a reader begins there, so that its backlog
-//! need not cross the network. It goes to the leader, for good, when that replica says so or is
-//! silent. The leader gets and answers all requests anyway.
+//! need not cross the network. The reader switches to the leader, permanently, when that replica
+//! says so or is silent. The leader gets and answers all requests anyway.
 
 use std::collections::VecDeque;
 
 use warren_proto::queue;
 use warren_proto::record::{ChunkHead, Delivery};
 
-use super::{Consumer, PendingResync, QueueClient, SILENCE_MS};
+use super::{Consumer, QueueClient, ResyncPurpose, SILENCE_MS};
 
 /// How many bytes leaders may send ahead of what was written to the client's socket, for all
 /// readers of a connection. Each reader may exceed its share by one message.
 const WINDOW_BYTES: u64 = 8 << 20;
 /// The most bytes that a leader may send ahead of the client's socket for a single reader.
 const READER_BYTES_MAX: u64 = 2 << 20;
-/// Bounds on how many messages a leader may send ahead of the client's socket for a single reader.
-const WINDOW_MAX: u64 = 2_000;
-const WINDOW_MIN: u64 = 16;
+/// How many messages leaders may send ahead of the client's socket, for all readers of a
+/// connection.
+const WINDOW_MESSAGES: u64 = 4 * READER_MESSAGES_MAX;
+/// The upper bound of a single reader's share of [`WINDOW_MESSAGES`].
+const READER_MESSAGES_MAX: u64 = 2_000;
+/// The lower bound of a single reader's share of [`WINDOW_MESSAGES`].
+const READER_MESSAGES_MIN: u64 = 16;
 
-/// One reader's share of what leaders may send ahead of the client's socket.
+/// One stream reader's share of what leaders may send ahead of the client's socket.
 #[derive(Clone, Copy, Debug)]
-pub struct Share {
+pub struct ReaderShare {
     bytes: u64,
     messages: u64,
 }
 
-impl Share {
+impl ReaderShare {
     /// The share of each reader, for a connection with this number of readers.
-    pub fn of(readers: usize) -> Self {
+    pub fn for_readers(readers: usize) -> Self {
         let readers = (readers as u64).max(1);
         Self {
             bytes: (WINDOW_BYTES / readers).clamp(1, READER_BYTES_MAX),
-            messages: (WINDOW_MAX * 4 / readers).clamp(WINDOW_MIN, WINDOW_MAX),
+            messages: (WINDOW_MESSAGES / readers).clamp(READER_MESSAGES_MIN, READER_MESSAGES_MAX),
         }
     }
 
-    /// Whether the connection's output buffer is so full that no reader gets more credit.
+    /// Whether a connection with this many bytes in its output buffer is so full that no reader
+    /// gets more credit.
     #[inline]
-    pub fn is_over(unwritten: usize) -> bool {
-        unwritten as u64 >= WINDOW_BYTES
+    pub fn is_window_full(unwritten_bytes: usize) -> bool {
+        unwritten_bytes as u64 >= WINDOW_BYTES
     }
 }
 
-/// The replica that reads for a reader.
+/// The replica that delivers to a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
+    /// The reader is new: [`QueueClient::place_readers`] has not chosen yet.
     Undecided,
-    /// The one on this node, and since when it has had credit and sent nothing.
+    /// The follower on this node.
     Local {
+        /// Since when the follower has had credit and sent nothing.
         silent_since_ms: Option<u64>,
     },
     Leader,
 }
 
-/// The position and the credit of one reader.
+/// The position and the credit of one consumer of a stream. Counts and sizes are totals since the
+/// consumer's start.
 #[derive(Debug)]
 pub(super) struct StreamReader {
     source: Source,
     /// The reader's position: the next message that it accepts has at least this stream offset.
     position: u64,
+    /// The most unsettled deliveries.
     prefetch: u64,
+    /// Whether each delivery is a chunk of messages.
     has_chunks: bool,
     /// Link credit, which takes the place of the prefetch limit and the settlements.
     link: Option<queue::Grant>,
-    /// Whether the leader was not sent `link` yet, or the reader's position.
-    has_news: bool,
-    /// The number of accepted deliveries, and their total size in bytes.
+    /// Whether the leader has yet to be sent a change of `link`, or the reader's position.
+    has_unsent_change: bool,
+    /// The number of accepted deliveries.
     accepted: u64,
-    bytes: u64,
+    /// The size of the accepted deliveries.
+    accepted_bytes: u64,
     /// The sizes of the accepted deliveries that were not written to the socket yet.
     unwritten: VecDeque<u32>,
+    /// The sum of `unwritten`.
     unwritten_bytes: u64,
     /// How many of the accepted deliveries the client has settled.
     settled: u64,
@@ -89,21 +101,23 @@ pub(super) struct StreamReader {
 }
 
 impl StreamReader {
+    /// Creates the reader for a `consumer` that starts at the stream offset `position`.
     pub(super) fn new(position: u64, consumer: &Consumer) -> Self {
         let is_link = consumer.credit.is_link;
+        let prefetch = if is_link {
+            READER_MESSAGES_MAX
+        } else {
+            u64::from(consumer.prefetch).max(1)
+        };
         Self {
             source: Source::Undecided,
             position,
-            prefetch: if is_link {
-                WINDOW_MAX
-            } else {
-                u64::from(consumer.prefetch).max(1)
-            },
+            prefetch,
             has_chunks: consumer.has_chunks,
             link: is_link.then(queue::Grant::default),
-            has_news: false,
+            has_unsent_change: false,
             accepted: 0,
-            bytes: 0,
+            accepted_bytes: 0,
             unwritten: VecDeque::new(),
             unwritten_bytes: 0,
             settled: 0,
@@ -113,9 +127,10 @@ impl StreamReader {
         }
     }
 
+    /// Replaces the reader's link credit, which may be lower than before.
     pub(super) fn set_link_credit(&mut self, grant: queue::Grant) {
         self.link = Some(grant);
-        self.has_news = true;
+        self.has_unsent_change = true;
         self.granted = self.granted.min(grant.upto);
         // Only the leader knows whether credit is drained, and how many messages are left.
         if grant.echo > 0 {
@@ -123,111 +138,137 @@ impl StreamReader {
         }
     }
 
-    /// Whether this message was accepted before. The delivery's number cannot tell: if a leader is
-    /// asked twice from the same position, and retention has dropped the first message in between,
-    /// it sends another message with the same delivery number.
+    /// Whether the reader is already past all messages of `delivery`. The delivery's number cannot
+    /// tell: if a leader is asked twice from the same position, and retention has dropped the first
+    /// message in between, it sends another message with the same delivery number.
     pub(super) fn has_passed(&self, delivery: &Delivery) -> bool {
-        self.end_of(delivery) <= self.position
+        self.end_offset(delivery) <= self.position
     }
 
-    /// The offset after a delivery's last message.
+    /// The stream offset after a delivery's last message.
     #[inline]
-    fn end_of(&self, delivery: &Delivery) -> u64 {
-        let head = self
-            .has_chunks
-            .then(|| ChunkHead::read(&delivery.payload))
-            .flatten();
-        head.map_or(delivery.seq + 1, |head| head.end())
+    fn end_offset(&self, delivery: &Delivery) -> u64 {
+        if self.has_chunks
+            && let Some(head) = ChunkHead::read(&delivery.payload)
+        {
+            return head.end();
+        }
+        delivery.seq + 1
     }
 
-    /// Accepts a delivery if no message is missing before it, and none of its messages was accepted
-    /// before: two leaders may cut their chunks differently. Returns whether it was accepted. The
-    /// caller has checked its number. Adds the messages from this node's replica to
-    /// `delivered_locally`.
-    pub(super) fn accept(&mut self, delivery: &Delivery, delivered_locally: &mut u64) -> bool {
-        let follows = (delivery.get_seq..=delivery.seq).contains(&self.position);
-        if follows {
-            self.passed(self.end_of(delivery));
-            if self.is_local() {
-                *delivered_locally += self.position.saturating_sub(delivery.seq);
-            }
-            self.accepted += 1;
-            let len = delivery.payload.len();
-            self.bytes += len as u64;
-            self.unwritten
-                .push_back(u32::try_from(len).unwrap_or(u32::MAX));
-            self.unwritten_bytes += len as u64;
+    /// Whether `delivery` continues at the reader's position: no message is missing before it, and
+    /// none of its messages was accepted before. Two leaders may cut their chunks differently.
+    #[inline]
+    pub(super) fn is_next(&self, delivery: &Delivery) -> bool {
+        // For a stream, `get_seq` is the offset at which the previous delivery left off.
+        (delivery.get_seq..=delivery.seq).contains(&self.position)
+    }
+
+    /// Advances the reader past a delivery for which [`StreamReader::is_next`] holds. If it comes
+    /// from this node's replica, its messages are added to `delivered_locally`.
+    pub(super) fn accept(&mut self, delivery: &Delivery, delivered_locally: &mut u64) {
+        self.advance_to(self.end_offset(delivery));
+        if self.is_local() {
+            *delivered_locally += self.position.saturating_sub(delivery.seq);
         }
-        follows
+
+        let len = delivery.payload.len();
+        self.accepted += 1;
+        self.accepted_bytes += len as u64;
+        self.unwritten
+            .push_back(u32::try_from(len).unwrap_or(u32::MAX));
+        self.unwritten_bytes += len as u64;
     }
 
     /// Advances the position to `offset`, because no earlier message is left for this reader.
     #[inline]
-    fn passed(&mut self, offset: u64) {
+    fn advance_to(&mut self, offset: u64) {
         self.position = self.position.max(offset);
         if let Source::Local { silent_since_ms } = &mut self.source {
             *silent_since_ms = None;
         }
     }
 
+    /// Whether this node's replica delivers to the reader.
     #[inline]
     fn is_local(&self) -> bool {
         matches!(self.source, Source::Local { .. })
     }
 
-    /// Whether this node's replica has credit. It has messages too, until it says that it has none.
-    fn awaits_local(&self) -> bool {
-        self.is_local() && self.granted > self.accepted && self.granted_bytes > self.bytes
+    /// Whether the reader expects a delivery from this node's replica. That is so while the replica
+    /// has credit: it would say so if it had no more messages.
+    fn awaits_local_replica(&self) -> bool {
+        self.is_local() && self.granted > self.accepted && self.granted_bytes > self.accepted_bytes
     }
 
-    fn go_to_leader(&mut self) {
-        self.has_news |= self.is_local();
+    /// Lets the leader deliver to the reader from now on.
+    fn switch_to_leader(&mut self) {
+        // The leader was not sent the position of a local reader.
+        if self.is_local() {
+            self.has_unsent_change = true;
+        }
         self.source = Source::Leader;
     }
 
+    /// Records that the oldest unwritten delivery was written to the socket.
     #[inline]
-    fn wrote(&mut self) {
+    fn record_written(&mut self) {
         let Some(len) = self.unwritten.pop_front() else {
             return;
         };
         self.unwritten_bytes = self.unwritten_bytes.saturating_sub(len.into());
+        // An idle reader keeps no buffer.
         if self.unwritten.is_empty() {
             self.unwritten = VecDeque::new();
         }
     }
 
-    /// The number of the last delivery that the leader may send.
-    fn delivery_max(&self, share: Share) -> u64 {
+    /// The number of the last delivery that the leader may send: as many as the client wants and
+    /// the `share` allows, but no fewer than were granted already.
+    fn delivery_max(&self, share: ReaderShare) -> u64 {
         let written = self.accepted - self.unwritten.len() as u64;
-        let wanted = self
-            .link
-            .map_or(self.settled + self.prefetch, |link| link.upto);
-        let delivery_max = wanted.min(written + share.messages);
-        delivery_max.max(self.granted)
+        let wanted = match self.link {
+            Some(link) => link.upto,
+            None => self.settled + self.prefetch,
+        };
+        wanted.min(written + share.messages).max(self.granted)
     }
 
-    /// The total size in bytes after which the leader must stop.
-    fn bytes_max(&self, share: Share) -> u64 {
-        let delivery_max = (self.bytes - self.unwritten_bytes) + share.bytes;
-        delivery_max.max(self.granted_bytes)
+    /// The total size in bytes after which the leader must stop; no less than was granted already.
+    fn bytes_max(&self, share: ReaderShare) -> u64 {
+        let written_bytes = self.accepted_bytes - self.unwritten_bytes;
+        (written_bytes + share.bytes).max(self.granted_bytes)
     }
 
-    /// Whether to send new credit to the leader: its credit is used up, or much more has become
-    /// available.
-    fn is_due(&self, share: Share) -> bool {
-        let more = self.delivery_max(share) - self.granted;
-        let more_bytes = self.bytes_max(share) - self.granted_bytes;
-        let left = self.granted > self.accepted;
-        let left_bytes = self.granted_bytes > self.bytes;
-        let much = more >= self.prefetch.min(share.messages) / 4 || !left;
-        let much_bytes = more_bytes >= share.bytes / 4 || !left_bytes;
-        self.has_news
-            || (more > 0 && much && (left_bytes || more_bytes > 0))
-            || (more_bytes > 0 && much_bytes && left)
+    /// Whether to send new credit to the leader. Credit has two limits, deliveries and bytes. It is
+    /// worth a message when one of them is used up or can be raised by a quarter of its window,
+    /// provided that the other would let the leader send.
+    fn is_credit_due(&self, share: ReaderShare) -> bool {
+        if self.has_unsent_change {
+            return true;
+        }
+
+        let new_deliveries = self.delivery_max(share) - self.granted;
+        let new_bytes = self.bytes_max(share) - self.granted_bytes;
+        let has_deliveries_left = self.granted > self.accepted;
+        let has_bytes_left = self.granted_bytes > self.accepted_bytes;
+
+        let delivery_window = self.prefetch.min(share.messages);
+        let should_raise_deliveries =
+            new_deliveries > 0 && (!has_deliveries_left || new_deliveries >= delivery_window / 4);
+        let should_raise_bytes = new_bytes > 0 && (!has_bytes_left || new_bytes >= share.bytes / 4);
+        let would_have_bytes = has_bytes_left || new_bytes > 0;
+        (should_raise_deliveries && would_have_bytes) || (should_raise_bytes && has_deliveries_left)
     }
 
-    fn grant(&mut self, consumer: u32, next: u64, share: Share) -> queue::ResyncConsumer {
-        self.has_news = false;
+    /// Raises the credit as far as possible, and builds the request that tells the leader. `next`
+    /// is the number of the delivery that the `consumer` expects next.
+    fn grant(&mut self, consumer: u32, next: u64, share: ReaderShare) -> queue::ResyncConsumer {
+        assert!(
+            self.settled <= self.accepted,
+            "only accepted deliveries count as settled"
+        );
+        self.has_unsent_change = false;
         self.granted = self.delivery_max(share);
         self.granted_bytes = self.bytes_max(share);
         queue::ResyncConsumer {
@@ -236,7 +277,7 @@ impl StreamReader {
             offset: Some(self.position),
             delivery_max: self.granted,
             credit_only: true,
-            bytes: self.bytes,
+            bytes: self.accepted_bytes,
             bytes_max: self.granted_bytes,
             grant: self.link,
         }
@@ -248,7 +289,7 @@ impl StreamReader {
         &mut self,
         consumer: u32,
         next: u64,
-        share: Share,
+        share: ReaderShare,
     ) -> queue::ResyncConsumer {
         self.is_unconfirmed = false;
         queue::ResyncConsumer {
@@ -261,45 +302,53 @@ impl StreamReader {
 impl QueueClient {
     /// Records that a delivery from a stream was written to the client's socket.
     #[inline]
-    pub fn wrote(&mut self, consumer: u32) {
-        if let Some(reader) = self.reader(consumer) {
-            reader.wrote();
+    pub fn record_stream_write(&mut self, consumer: u32) {
+        if let Some(reader) = self.reader_mut(consumer) {
+            reader.record_written();
         }
     }
 
-    pub(super) fn settled(&mut self, consumer: u32) {
-        if let Some(reader) = self.reader(consumer) {
+    /// Records that the client has settled a delivery from a stream, which frees credit.
+    pub(super) fn record_stream_settlement(&mut self, consumer: u32) {
+        if let Some(reader) = self.reader_mut(consumer) {
             reader.settled = reader.accepted.min(reader.settled + 1);
         }
     }
 
-    fn reader(&mut self, consumer: u32) -> Option<&mut StreamReader> {
+    fn reader_mut(&mut self, consumer: u32) -> Option<&mut StreamReader> {
         self.consumers.get_mut(&consumer)?.reader.as_mut()
     }
 
-    fn all_readers(&mut self) -> impl Iterator<Item = &mut StreamReader> {
+    fn all_readers(&self) -> impl Iterator<Item = &StreamReader> {
         self.consumers
-            .values_mut()
-            .filter_map(|consumer_state| consumer_state.reader.as_mut())
+            .values()
+            .filter_map(|consumer| consumer.reader.as_ref())
     }
 
-    /// Decides where new readers begin. `has_follower` says whether this node has a replica that
-    /// does not lead.
+    fn all_readers_mut(&mut self) -> impl Iterator<Item = &mut StreamReader> {
+        self.consumers
+            .values_mut()
+            .filter_map(|consumer| consumer.reader.as_mut())
+    }
+
+    /// Chooses the replica at which each new reader begins. `has_follower` says whether this node
+    /// has a replica that does not lead.
     #[inline]
     pub fn place_readers(&mut self, mut has_follower: impl FnMut() -> bool) {
-        if self.is_stream {
-            for reader in self
-                .all_readers()
-                .filter(|reader| reader.source == Source::Undecided)
-            {
-                reader.source = if has_follower() {
-                    Source::Local {
-                        silent_since_ms: None,
-                    }
-                } else {
-                    Source::Leader
-                };
+        if !self.is_stream {
+            return;
+        }
+        for reader in self.all_readers_mut() {
+            if reader.source != Source::Undecided {
+                continue;
             }
+            reader.source = if has_follower() {
+                Source::Local {
+                    silent_since_ms: None,
+                }
+            } else {
+                Source::Leader
+            };
         }
     }
 
@@ -307,46 +356,53 @@ impl QueueClient {
     /// [`queue::Resync::local`].
     pub(super) fn separate_local(&mut self, request: &mut queue::Resync) {
         request.delivered_locally = std::mem::take(&mut self.delivered_locally);
-        for asked in &mut request.consumers {
-            if self
-                .reader(asked.consumer)
-                .is_some_and(|reader| reader.is_local())
-            {
-                request.local.push(*asked);
-                request.awaits_commit |= asked.next == 1;
-                asked.offset = None;
+        for entry in &mut request.consumers {
+            let reader = self.reader_mut(entry.consumer);
+            if !reader.is_some_and(|reader| reader.is_local()) {
+                continue;
             }
+
+            request.local.push(*entry);
+            let awaits_first_delivery = entry.next == 1;
+            if awaits_first_delivery {
+                request.awaits_commit = true;
+            }
+            // Without an offset, the leader does not read for this consumer.
+            entry.offset = None;
         }
     }
 
-    pub(super) fn local_read_ended(&mut self, consumer: u32) {
-        self.reader(consumer)
-            .into_iter()
-            .for_each(StreamReader::go_to_leader);
+    /// Handles the word of this node's replica that it no longer delivers to `consumer`.
+    pub(super) fn on_local_read_ended(&mut self, consumer: u32) {
+        if let Some(reader) = self.reader_mut(consumer) {
+            reader.switch_to_leader();
+        }
     }
 
+    /// Whether any reader expects a delivery from this node's replica.
     #[inline]
     pub(super) fn awaits_local_replica(&self) -> bool {
-        self.is_stream
-            && self
-                .consumers
-                .values()
-                .filter_map(|state| state.reader.as_ref())
-                .any(StreamReader::awaits_local)
+        self.is_stream && self.all_readers().any(StreamReader::awaits_local_replica)
     }
 
-    /// Gives up on this node's replica where it is silent. It may have stopped, lost a request, or
-    /// fallen behind its leader.
+    /// Switches the readers to the leader for which this node's replica has been silent too long.
+    /// It may have stopped, lost a request, or fallen behind its leader.
     pub(super) fn time_out_local_reads(&mut self, now_ms: u64) {
-        // Skipped deliveries are the client's fault.
+        // While the session skips deliveries, the silence is the client's fault.
         let is_behind = self.is_behind;
-        for reader in self.all_readers() {
-            let awaits = reader.awaits_local() && !is_behind;
-            if let Source::Local { silent_since_ms } = &mut reader.source {
-                *silent_since_ms = awaits.then(|| silent_since_ms.unwrap_or(now_ms));
-                if silent_since_ms.is_some_and(|since_ms| now_ms >= since_ms + SILENCE_MS) {
-                    reader.go_to_leader();
-                }
+        for reader in self.all_readers_mut() {
+            let expects_delivery = reader.awaits_local_replica() && !is_behind;
+            let Source::Local { silent_since_ms } = &mut reader.source else {
+                continue;
+            };
+            if !expects_delivery {
+                *silent_since_ms = None;
+                continue;
+            }
+
+            let since_ms = *silent_since_ms.get_or_insert(now_ms);
+            if now_ms >= since_ms + SILENCE_MS {
+                reader.switch_to_leader();
             }
         }
     }
@@ -354,65 +410,58 @@ impl QueueClient {
     /// Advances a reader past messages that its filter does not match, as the leader has reported.
     /// The report is valid whichever leader sent it, as long as it refers to the delivery that is
     /// expected next.
-    pub(super) fn reader_passed(&mut self, passed: &queue::ReaderPassed) {
-        if let Some(consumer_state) = self.consumers.get_mut(&passed.consumer)
-            && consumer_state.next == passed.next
-            && let Some(reader) = &mut consumer_state.reader
+    pub(super) fn on_reader_passed(&mut self, passed: &queue::ReaderPassed) {
+        if let Some(consumer) = self.consumers.get_mut(&passed.consumer)
+            && consumer.next_delivery == passed.next
+            && let Some(reader) = &mut consumer.reader
         {
-            reader.passed(passed.offset);
+            reader.advance_to(passed.offset);
         }
     }
 
-    /// The number of consumers, if the queue is a stream; otherwise 0.
+    /// The number of consumers that have started, if the queue is a stream; otherwise 0.
     pub fn readers(&self) -> usize {
         if !self.is_stream {
             return 0;
         }
-        let consumer_state = self.consumers.values();
-        consumer_state
-            .filter(|consumer_state| consumer_state.reader.is_some())
-            .count()
+        self.all_readers().count()
     }
 
-    /// Returns the credit to send to the leader, if there is enough new credit. It can be lost on
-    /// the way; if no answer arrives, a resync follows.
-    pub fn take_credit(&mut self, share: Share, now_ms: u64) -> Option<queue::Resync> {
+    /// Returns the stream credit to send to the leader, if there is enough new credit. It can be
+    /// lost on the way; if no answer arrives, a resync follows.
+    pub fn take_credit(&mut self, share: ReaderShare, now_ms: u64) -> Option<queue::Resync> {
+        if !self.is_stream {
+            return None;
+        }
         // A resync request carries the credit as well. So while one is due or unanswered, newer
         // credit waits until the leader has answered it.
-        let waits = self.needs_resync
-            || self.is_behind
-            || matches!(
-                self.pending_resync,
-                Some(PendingResync {
-                    is_resync: true,
-                    ..
-                })
-            );
-        if !self.is_stream || waits {
+        let is_resync_unanswered = self
+            .pending_resync
+            .is_some_and(|pending| pending.purpose == ResyncPurpose::RepeatDeliveries);
+        if self.needs_resync || self.is_behind || is_resync_unanswered {
             return None;
         }
-        let mut readings = self
-            .consumers
-            .values()
-            .filter_map(|consumer_state| consumer_state.reader.as_ref());
-        if !readings.any(|reader| reader.is_due(share)) {
+        if !self.all_readers().any(|reader| reader.is_credit_due(share)) {
             return None;
         }
+
+        // The answer to this request confirms all credit, so unconfirmed credit is repeated in it.
         let mut requests = Vec::new();
-        for (&consumer, consumer_state) in &mut self.consumers {
-            if let Some(reader) = &mut consumer_state.reader
-                && (reader.is_unconfirmed || reader.is_due(share))
+        for (&id, consumer) in &mut self.consumers {
+            if let Some(reader) = &mut consumer.reader
+                && (reader.is_unconfirmed || reader.is_credit_due(share))
             {
                 reader.is_unconfirmed = true;
-                requests.push(reader.grant(consumer, consumer_state.next, share));
+                requests.push(reader.grant(id, consumer.next_delivery, share));
             }
         }
-        Some(self.resync_request(requests, false, now_ms))
+        Some(self.resync_request(requests, ResyncPurpose::GrantCredit, now_ms))
     }
 
-    /// Records that the leader has confirmed all credit.
-    pub(super) fn credit_confirmed(&mut self) {
-        self.all_readers()
-            .for_each(|reader| reader.is_unconfirmed = false);
+    /// Records that the leader has confirmed the credit of all readers.
+    pub(super) fn mark_stream_credit_confirmed(&mut self) {
+        for reader in self.all_readers_mut() {
+            reader.is_unconfirmed = false;
+        }
     }
 }

@@ -208,7 +208,7 @@ fn a_batch_that_was_not_sent_is_returned_again() {
     publish(&mut client, 1, b"", 1);
     client.seal(1);
     let first = client.next_send().expect("a batch");
-    client.not_sent(first.len());
+    client.undo_send(first.len());
     assert_eq!(client.next_send(), Some(first));
     assert_eq!(client.next_send(), None);
 }
@@ -257,11 +257,10 @@ fn a_leader_may_defer_only_acknowledgements_that_the_session_does_not_wait_for()
     let mut may_defer = |act: fn(&mut QueueClient)| {
         act(&mut client);
         client.seal(1);
-        Vec::from_iter(
-            sent(&mut client)
-                .iter()
-                .map(|batch| warren_proto::record::only_acknowledges(batch)),
-        )
+        sent(&mut client)
+            .iter()
+            .map(|batch| warren_proto::record::only_acknowledges(batch))
+            .collect::<Vec<_>>()
     };
     assert_eq!(
         may_defer(|client| _ = client.settle(Outcome::Release, 1, 9, 1)),
@@ -354,7 +353,10 @@ fn deliveries_are_accepted_once_and_in_order() {
     assert_eq!(client.accept(&events, &delivery(9, 1), 1), Accepted::Drop);
     receive(&mut client, &events, 2);
     assert_eq!(
-        client.take_resync(Share::of(1), 2).expect("due").consumers,
+        client
+            .take_resync(ReaderShare::for_readers(1), 2)
+            .expect("due")
+            .consumers,
         [super::resync::delivery_request(9, 1)]
     );
     assert_eq!(
@@ -362,11 +364,11 @@ fn deliveries_are_accepted_once_and_in_order() {
         Accepted::Deliver
     );
     assert_eq!(client.accept(&events, &delivery(9, 1), 3), Accepted::Drop);
-    assert_eq!(client.take_resync(Share::of(1), 1_000), None);
+    assert_eq!(client.take_resync(ReaderShare::for_readers(1), 1_000), None);
     assert_eq!(client.accept(&events, &delivery(9, 3), 3), Accepted::Drop);
     assert_eq!(
         client
-            .take_resync(Share::of(1), 1_000)
+            .take_resync(ReaderShare::for_readers(1), 1_000)
             .expect("due")
             .consumers[0]
             .next,
@@ -403,9 +405,12 @@ fn lost_batches_are_sent_again_as_one_while_deliveries_arrive() {
     );
     client.tick(1 + SILENCE_MS, u64::MAX, &mut Vec::new());
     assert_eq!(client.next_send().as_deref(), Some(&*lost));
-    client.not_sent(lost.len());
+    client.undo_send(lost.len());
     assert_eq!(client.next_send().as_deref(), Some(&*lost));
-    assert_eq!(client.take_resync(Share::of(1), 1 + SILENCE_MS), None);
+    assert_eq!(
+        client.take_resync(ReaderShare::for_readers(1), 1 + SILENCE_MS),
+        None
+    );
 }
 
 #[test]
@@ -420,10 +425,14 @@ fn a_resync_is_repeated_until_it_is_answered() {
     receive(&mut client, &events, 2);
     assert!(!client.needs_tick());
     client.rewind(10);
-    let first = client.take_resync(Share::of(1), 10).expect("due");
+    let first = client
+        .take_resync(ReaderShare::for_readers(1), 10)
+        .expect("due");
     assert!(client.needs_tick(), "the request can be lost");
-    assert_eq!(client.take_resync(Share::of(1), 900), None);
-    let second = client.take_resync(Share::of(1), 1_100).expect("due again");
+    assert_eq!(client.take_resync(ReaderShare::for_readers(1), 900), None);
+    let second = client
+        .take_resync(ReaderShare::for_readers(1), 1_100)
+        .expect("due again");
     assert!(second.number > first.number);
     let answer = |number| Events {
         replies: vec![(number, reply(Reply::Resynced(queue::Resynced::default())))],
@@ -433,7 +442,7 @@ fn a_resync_is_repeated_until_it_is_answered() {
     assert!(client.needs_tick(), "this answers an older request");
     receive(&mut client, &answer(second.number), 1_200);
     assert!(!client.needs_tick());
-    assert_eq!(client.take_resync(Share::of(1), 9_000), None);
+    assert_eq!(client.take_resync(ReaderShare::for_readers(1), 9_000), None);
 }
 
 #[test]
@@ -904,7 +913,12 @@ fn an_allowance_without_an_answer_is_asked_for_again_and_then_given_up() {
     assert!(client.needs_tick());
     let mut notices = Vec::new();
     client.tick(SILENCE_MS, 30_000, &mut notices);
-    assert!(notices.is_empty() && client.take_resync(Share::of(0), SILENCE_MS).is_some());
+    assert!(
+        notices.is_empty()
+            && client
+                .take_resync(ReaderShare::for_readers(0), SILENCE_MS)
+                .is_some()
+    );
     client.tick(30_000, 30_000, &mut notices);
     assert_eq!(notices, [QueueNotice::Granted(1, 0)]);
 }

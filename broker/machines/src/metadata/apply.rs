@@ -464,7 +464,7 @@ fn declare_queue(edit: &mut Edit<'_>, declare: DeclareQueue) -> Result<Outcome, 
 
     // The proposer has validated the arguments by its own build's rules. The machine only reads
     // them.
-    checks::check_queue_flags(Kind::of(&declare.arguments), &declare)?;
+    checks::check_queue_flags(Kind::from_arguments(&declare.arguments), &declare)?;
     check_placement(edit.catalog, &declare)?;
     if let Some(owner) = declare.exclusive_owner {
         let process = NodeIncarnation {

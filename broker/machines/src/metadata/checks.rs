@@ -54,7 +54,7 @@ pub fn check_exchange_name(name: &str) -> Result<(), Refusal> {
 ///
 /// Refuses any queue but a classic one.
 pub fn check_server_named(arguments: &Table) -> Result<(), Refusal> {
-    match Kind::of(arguments) {
+    match Kind::from_arguments(arguments) {
         Kind::Classic => Ok(()),
         kind @ (Kind::Quorum | Kind::Stream) => Err(Refusal::ServerNamed(kind)),
     }
@@ -87,7 +87,7 @@ pub fn fill_in_type(vhost_default: &str, node_default: Kind, declare: &mut Decla
 ///
 /// Refuses an invalid argument, or else a property that the queue's type does not allow.
 pub fn check_new_queue(declare: &DeclareQueue) -> Result<Arguments, Refusal> {
-    let kind = Kind::of(&declare.arguments);
+    let kind = Kind::from_arguments(&declare.arguments);
     let arguments = arguments::validate(kind, &declare.name, &declare.vhost, &declare.arguments)?;
     check_queue_flags(kind, declare)?;
     Ok(arguments)

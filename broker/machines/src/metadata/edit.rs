@@ -436,7 +436,7 @@ impl Edit<'_> {
 
     /// The queue that `declare` describes, with the policies that apply to it.
     fn new_queue(&self, declare: DeclareQueue) -> Queue {
-        let kind = Kind::of(&declare.arguments);
+        let kind = Kind::from_arguments(&declare.arguments);
         let is_inbox = declare
             .exclusive_owner
             .is_some_and(|owner| owner.id == INBOX_SESSION);

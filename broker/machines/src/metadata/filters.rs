@@ -87,7 +87,7 @@ impl Filters {
             prefixes_visited: 0,
         };
         let is_found = search.has_match_below_prefix(Some(routing_key));
-        work.take(SEARCH_STEPS * search.prefixes_visited);
+        work.charge_steps(SEARCH_STEPS * search.prefixes_visited);
         is_found
     }
 }

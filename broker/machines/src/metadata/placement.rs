@@ -301,7 +301,7 @@ impl BulkPlacer {
 
 /// The settings that a new queue would get from its arguments and policies.
 fn settings_of(catalog: &Catalog, declare: &DeclareQueue) -> Arguments {
-    let kind = Kind::of(&declare.arguments);
+    let kind = Kind::from_arguments(&declare.arguments);
     let policies = catalog.policies_of_queue(&declare.vhost, kind, &declare.name);
     policies.settings(kind, &declare.arguments, catalog.version())
 }

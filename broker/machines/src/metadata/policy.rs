@@ -183,7 +183,7 @@ impl Policy {
         let Some(pattern) = &self.compiled else {
             return Some(1);
         };
-        pattern.try_match(name, max).map(|(_, steps)| steps)
+        pattern.try_match(name, max).map(|result| result.steps)
     }
 
     /// Whether the policy can apply to a queue of this type and name. It cannot if the type does

@@ -61,7 +61,7 @@ impl QueueRules {
     /// Fails if the queue's type is disabled, or if it is a forbidden transient, non-exclusive
     /// queue.
     pub fn check_new(&self, declare: &DeclareQueue) -> Result<(), QueueNotAllowed> {
-        let kind = Kind::of(&declare.arguments);
+        let kind = Kind::from_arguments(&declare.arguments);
         if !self.types.contains(&kind) {
             return Err(QueueNotAllowed::Type(kind));
         }
@@ -80,7 +80,9 @@ impl QueueRules {
         if !self.relaxed_redeclaration {
             return None;
         }
-        if existing.kind != Kind::Quorum || Kind::of(&declare.arguments) != Kind::Classic {
+        if existing.kind != Kind::Quorum
+            || Kind::from_arguments(&declare.arguments) != Kind::Classic
+        {
             return None;
         }
 

@@ -142,7 +142,7 @@ impl Catalog {
                 inherited_keys.extend(new_positions.map(|position| (position, key)));
                 keys.extend(groups[groups_before..].iter().map(|group| (*group, key)));
             }
-            if message.work.is_too_much() {
+            if message.work.is_over_limit() {
                 return Err(Unroutable::TooMuchWork);
             }
             position += 1;
@@ -260,7 +260,7 @@ impl Catalog {
 
 /// Routes through the default exchange, for which each routing key is the name of a queue.
 fn route_by_queue_name(contents: &VhostContents, message: &RoutingInput<'_>) -> Vec<Arc<Queue>> {
-    message.work.take(message.routing_keys.len());
+    message.work.charge_steps(message.routing_keys.len());
 
     // Inboxes are left out. One would give the message to the subscribers of its first key,
     // bypassing the permissions on their exchange.
@@ -297,7 +297,7 @@ impl<'a> ReachedExchanges<'a> {
 
     /// Appends the exchange `name`, unless it does not exist or the message has reached it before.
     fn add(&mut self, name: &str, message: &RoutingInput<'_>) {
-        message.work.take(1);
+        message.work.charge_steps(1);
         let Some(exchange) = self.contents.exchanges.get(name) else {
             return;
         };

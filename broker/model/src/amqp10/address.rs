@@ -6,35 +6,43 @@ use crate::name::percent_decode;
 pub use crate::name::percent_encode as encode;
 use crate::types::short_str::LEN_MAX;
 
-/// The exchange and the routing key that a target address stands for. A queue is reached by the
-/// default exchange.
+/// Parses a target address into an exchange and a routing key. A queue is reached through the
+/// default exchange, whose name is empty. Returns `None` if the address is invalid.
 pub fn target(address: &str) -> Option<(Cow<'_, str>, Cow<'_, str>)> {
     let Some(path) = address.strip_prefix("/exchanges/") else {
         return Some((Cow::Borrowed(""), queue(address)?));
     };
     let (exchange, key) = path.split_once('/').unwrap_or((path, ""));
-    let exchange = decode(exchange).filter(|name| !matches!(&**name, "" | "amq.default"));
-    exchange.zip(decode(key))
+    let exchange = decode(exchange)?;
+    if exchange.is_empty() || exchange == "amq.default" {
+        return None;
+    }
+    Some((exchange, decode(key)?))
 }
 
-/// The name in a queue's address.
+/// Parses the address `/queues/NAME` into the queue's name. Returns `None` for any other address.
 pub fn queue(address: &str) -> Option<Cow<'_, str>> {
     decode(address.strip_prefix("/queues/")?).filter(|name| !name.is_empty())
 }
 
-/// The address of a queue.
+/// Builds the address of the queue `name`.
 pub fn of_queue(name: &str) -> String {
     format!("/queues/{}", encode(name))
 }
 
-/// Decodes a name or key. `None` if a segment of a URI's path cannot be like that, or the result
-/// has over 255 bytes.
+/// Percent-decodes a name or a routing key. Returns `None` if `segment` is not a valid segment of a
+/// URI's path (RFC 3986, section 3.3), or the result has more than 255 bytes.
 pub fn decode(segment: &str) -> Option<Cow<'_, str>> {
     let is_allowed =
         |byte: u8| byte.is_ascii_alphanumeric() || b"-._~%!$&'()*+,;=:@".contains(&byte);
-    let name = match segment.contains('%') {
-        true => Cow::Owned(percent_decode(segment)?),
-        false => Cow::Borrowed(segment),
+    if !segment.bytes().all(is_allowed) {
+        return None;
+    }
+
+    let name = if segment.contains('%') {
+        Cow::Owned(percent_decode(segment)?)
+    } else {
+        Cow::Borrowed(segment)
     };
-    (name.len() <= LEN_MAX && segment.bytes().all(is_allowed)).then_some(name)
+    (name.len() <= LEN_MAX).then_some(name)
 }

@@ -10,30 +10,41 @@ use super::address;
 use super::sections::{
     APPLICATION_PROPERTIES, DATA, HEADER, MESSAGE_ANNOTATIONS, PROPERTIES, Property, Sections,
 };
-use super::value::{DEPTH_MAX, Value, Writer};
-use crate::types::properties::raw_ids;
+use super::value::{DEPTH_MAX, Value, Writer, format_code};
+use crate::types::properties::{RawIds, raw_ids};
 use crate::types::{Properties, ShortStr, Table, Value as Field};
 
 /// The `type` property of a message whose body consists of encoded sections.
 const ENCODED: &str = "amqp-1.0";
-/// A longer string becomes a binary.
+/// A field's string with more bytes than this is converted to a binary.
 const TEXT_LEN_MAX: usize = 4_096;
 /// How deep a converted value may be nested, so that it is still accepted inside a section or
 /// performative.
 const NESTING_MAX: usize = DEPTH_MAX - 8;
 
-/// The entries of a map whose keys are strings or symbols. Empty if the map is malformed.
+/// Converts a map from a client to a table. Entries without a counterpart are left out, and a
+/// malformed map gives an empty table.
 pub fn to_table(map: Value<'_>) -> Table {
-    map.check().map(|_| table(map)).unwrap_or_default()
+    match map.check() {
+        Ok(_) => checked_map_to_table(map),
+        Err(_) => Table::new(),
+    }
 }
 
-fn table(map: Value<'_>) -> Table {
+/// Converts a map that has passed [`Value::check`] to a table.
+fn checked_map_to_table(map: Value<'_>) -> Table {
     map.pairs()
-        .filter_map(|(key, value)| short(key).zip(to_field(value)))
+        .filter_map(|(key, value)| to_named_field(key, value))
         .collect()
 }
 
-/// A list, map or array must have passed [`Value::check`].
+/// Converts a map's entry to a table's field, if both the key and the value have a counterpart.
+fn to_named_field(key: Value<'_>, value: Value<'_>) -> Option<(ShortStr, Field)> {
+    Some((to_short_str(key)?, to_field(value)?))
+}
+
+/// Converts a value to a field value, if there is a counterpart. A list, map or array must have
+/// passed [`Value::check`].
 fn to_field(value: Value<'_>) -> Option<Field> {
     Some(match value {
         Value::Null => Field::Void,
@@ -46,165 +57,222 @@ fn to_field(value: Value<'_>) -> Option<Field> {
         Value::I16(number) => Field::I16(number),
         Value::I32(number) => Field::I32(number),
         Value::I64(number) => Field::I64(number),
-        Value::F32(number) => number.is_finite().then_some(Field::F32(number))?,
-        Value::F64(number) => number.is_finite().then_some(Field::F64(number))?,
-        Value::Timestamp(_) => Field::Timestamp(seconds(value)?),
+        Value::F32(number) if number.is_finite() => Field::F32(number),
+        Value::F64(number) if number.is_finite() => Field::F64(number),
+        Value::F32(_) | Value::F64(_) => return None,
+        Value::Timestamp(_) => Field::Timestamp(to_seconds(value)?),
         Value::Binary(bytes) => Bytes::copy_from_slice(bytes).into(),
         Value::String(text) | Value::Symbol(text) => text.to_owned().into(),
         Value::List(items) | Value::Array(items) => {
             Field::Array(items.iter().filter_map(to_field).collect())
         }
-        Value::Map(_) => Field::Table(table(value)),
+        Value::Map(_) => Field::Table(checked_map_to_table(value)),
         Value::Decimal(_) | Value::Char(_) | Value::Uuid(_) | Value::Described(_) => return None,
     })
 }
 
-fn short(value: Value<'_>) -> Option<ShortStr> {
+/// Converts a string, a symbol or a binary to a short string, if it is UTF-8 and fits.
+fn to_short_str(value: Value<'_>) -> Option<ShortStr> {
     match value {
         Value::Binary(bytes) => str::from_utf8(bytes).ok()?.parse().ok(),
         _ => value.as_str()?.parse().ok(),
     }
 }
 
-fn seconds(value: Value<'_>) -> Option<u64> {
+/// Converts a timestamp to seconds since 1970. Returns `None` for an earlier time or another type.
+fn to_seconds(value: Value<'_>) -> Option<u64> {
     let Value::Timestamp(time_ms) = value else {
         return None;
     };
     u64::try_from(time_ms / 1_000).ok()
 }
 
-/// The annotations that consumers have added with the outcome `modified`. Their integers become
-/// longs.
-pub(crate) fn modified(map: &[u8]) -> impl Iterator<Item = (&str, Value<'_>)> {
-    Value::of(map).pairs().filter_map(|(key, value)| {
+/// Reads the encoded `map` of annotations that consumers have added with the outcome `modified`.
+/// Their integers become longs.
+pub(crate) fn modified_annotations(map: &[u8]) -> impl Iterator<Item = (&str, Value<'_>)> {
+    Value::from_trusted(map).pairs().filter_map(|(key, value)| {
         let long = value.as_integer().and_then(|number| number.try_into().ok());
         Some((key.as_str()?, long.map_or(value, Value::I64)))
     })
 }
 
-/// Sets a header for each [`modified`] annotation of a simple type.
+/// Sets a header for each of the [`modified_annotations`] in `map` that has a simple type. Leaves
+/// the headers sorted by name.
 pub(crate) fn add_modified(map: &[u8], headers: &mut Table) {
-    let simple = modified(map)
-        .filter(|(_, value)| !matches!(value, Value::List(_) | Value::Map(_) | Value::Array(_)));
-    let added = simple.filter_map(|(name, value)| name.parse().ok().zip(to_field(value)));
-    *headers = unique(added.chain(std::mem::take(&mut headers.0)).collect());
+    let mut merged = Table::new();
+    for (name, value) in modified_annotations(map) {
+        if matches!(value, Value::List(_) | Value::Map(_) | Value::Array(_)) {
+            continue;
+        }
+        if let Ok(name) = ShortStr::new(name)
+            && let Some(field) = to_field(value)
+        {
+            merged.0.push((name, field));
+        }
+    }
+
+    // The annotations stand first, so they replace headers of the same names.
+    merged.0.append(&mut headers.0);
+    *headers = sort_and_dedup(merged);
 }
 
 /// Sorts headers by name, and keeps the first of each name.
-fn unique(mut headers: Table) -> Table {
-    headers.0.sort_by(|one, other| one.0.cmp(&other.0));
-    headers.0.dedup_by(|one, other| one.0 == other.0);
+fn sort_and_dedup(mut headers: Table) -> Table {
+    headers.0.sort_by(|(one, _), (other, _)| one.cmp(other));
+    headers.0.dedup_by(|(one, _), (other, _)| one == other);
     headers
 }
 
-/// The properties of a message for other protocols, and for exchanges.
+/// Converts an AMQP 1.0 message's sections to the properties that other protocols and exchanges
+/// see.
 pub fn to_properties(sections: &Sections<'_>) -> Properties {
     let mut headers = Table::new();
-    let mut id = |property, header: &'static str| {
-        let value = sections.property(property);
-        let field = match value {
-            Value::U64(number) => return number.to_string().try_into().ok(),
-            Value::Uuid(bytes) => return urn(bytes).try_into().ok(),
-            Value::String(text) => match text.parse::<ShortStr>() {
-                Ok(text) => return Some(text),
-                Err(_) => text.to_owned().into(),
-            },
-            Value::Binary(bytes) => Field::ByteArray(Bytes::copy_from_slice(bytes)),
-            _ => return None,
-        };
-        headers.insert(header, field);
-        None
-    };
-    let message_id = id(Property::MessageId, "x-message-id");
-    let correlation_id = id(Property::CorrelationId, "x-correlation-id");
+    let message_id = convert_id(
+        sections.property(Property::MessageId),
+        "x-message-id",
+        &mut headers,
+    );
+    let correlation_id = convert_id(
+        sections.property(Property::CorrelationId),
+        "x-correlation-id",
+        &mut headers,
+    );
+    let annotations = sections.annotations.pairs();
     headers
         .0
-        .extend(sections.annotations.pairs().filter_map(annotation_header));
-    let own = sections
-        .application_properties
-        .pairs()
-        .filter_map(|entry| match entry {
-            // Dead-lettering would take these for routing keys, whose permissions nobody has
-            // checked.
-            (Value::String("CC"), Value::List(_) | Value::Array(_)) => None,
-            (key @ Value::String(_), value) => short(key).zip(to_field(value)),
-            _ => None,
-        });
-    headers.0.extend(own);
+        .extend(annotations.filter_map(annotation_to_header));
+    let application_properties = sections.application_properties.pairs();
+    headers
+        .0
+        .extend(application_properties.filter_map(application_property_to_header));
+
+    let reply_to = match sections.property(Property::ReplyTo) {
+        Value::String(to) if to.starts_with("/queues/") => {
+            address::queue(to).map(|name| ShortStr::cut(&name))
+        }
+        other => to_short_str(other),
+    };
+    let kind = if sections.body.kind() == DATA {
+        sections
+            .annotations
+            .get("x-basic-type")
+            .and_then(to_short_str)
+    } else {
+        Some(ENCODED.into())
+    };
+
     let header = sections.header();
-    let text = |property| short(sections.property(property));
+    let string_property = |property| to_short_str(sections.property(property));
     Properties {
-        content_type: text(Property::ContentType),
-        content_encoding: text(Property::ContentEncoding),
-        headers: (!headers.is_empty()).then(|| unique(headers)),
+        content_type: string_property(Property::ContentType),
+        content_encoding: string_property(Property::ContentEncoding),
+        headers: (!headers.is_empty()).then(|| sort_and_dedup(headers)),
         delivery_mode: header.durable.then_some(2),
         priority: header.priority,
         correlation_id,
-        reply_to: match sections.property(Property::ReplyTo) {
-            Value::String(to) if to.starts_with("/queues/") => {
-                address::queue(to).map(|name| ShortStr::cut(&name))
-            }
-            other => short(other),
-        },
+        reply_to,
         expiration: header
             .ttl_ms
             .map(|ttl_ms| ShortStr::cut(&ttl_ms.to_string())),
         message_id,
-        timestamp: seconds(sections.property(Property::CreationTime)),
-        kind: match sections.body.kind() {
-            DATA => sections.annotations.get("x-basic-type").and_then(short),
-            _ => Some(ENCODED.into()),
-        },
-        user_id: text(Property::UserId),
-        app_id: text(Property::GroupId),
+        timestamp: to_seconds(sections.property(Property::CreationTime)),
+        kind,
+        user_id: string_property(Property::UserId),
+        app_id: string_property(Property::GroupId),
         cluster_id: None,
     }
 }
 
-fn annotation_header((key, value): (Value<'_>, Value<'_>)) -> Option<(ShortStr, Field)> {
+/// Converts a message id or a correlation id to a short string. An id that is a binary or a long
+/// string cannot be one: it is put into the header `fallback_header` instead.
+fn convert_id(
+    id: Value<'_>,
+    fallback_header: &'static str,
+    headers: &mut Table,
+) -> Option<ShortStr> {
+    match id {
+        Value::U64(number) => number.to_string().try_into().ok(),
+        Value::Uuid(bytes) => uuid_to_urn(bytes).try_into().ok(),
+        Value::String(text) => {
+            let short_id = ShortStr::new(text).ok();
+            if short_id.is_none() {
+                headers.insert(fallback_header, text.to_owned());
+            }
+            short_id
+        }
+        Value::Binary(bytes) => {
+            headers.insert(
+                fallback_header,
+                Field::ByteArray(Bytes::copy_from_slice(bytes)),
+            );
+            None
+        }
+        _ => None,
+    }
+}
+
+/// Converts an application property to a header, unless it must be left out.
+fn application_property_to_header(
+    (key, value): (Value<'_>, Value<'_>),
+) -> Option<(ShortStr, Field)> {
+    match (key, value) {
+        // Dead-lettering would take these for routing keys, whose permissions nobody has checked.
+        (Value::String("CC"), Value::List(_) | Value::Array(_)) => None,
+        (Value::String(_), _) => to_named_field(key, value),
+        _ => None,
+    }
+}
+
+/// Converts a message annotation to a header. Some of the broker's own annotations have other names
+/// in AMQP 0-9-1, and some are left out.
+fn annotation_to_header((key, value): (Value<'_>, Value<'_>)) -> Option<(ShortStr, Field)> {
     match (key.as_str()?, value) {
         ("x-cc", _) => Some(("CC".into(), to_field(value)?)),
         ("x-opt-rabbitmq-received-time", Value::Timestamp(time_ms)) => {
             Some(("timestamp_in_ms".into(), time_ms.into()))
         }
-        ("x-opt-deaths", Value::Array(deaths)) => Some((
-            "x-death".into(),
-            Field::Array(deaths.iter().map(death).collect()),
-        )),
+        ("x-opt-deaths", Value::Array(deaths)) => {
+            let deaths = deaths.iter().map(convert_death).collect();
+            Some(("x-death".into(), Field::Array(deaths)))
+        }
         ("x-exchange" | "x-routing-key" | "x-death" | "x-opt-deaths", _) => None,
         (name, _) if name.starts_with("x-basic-") => None,
-        _ => short(key).zip(to_field(value)),
+        _ => to_named_field(key, value),
     }
 }
 
-/// Converts an element of `x-opt-deaths` in a dead letter that a client has published again.
-fn death(map: Value<'_>) -> Field {
-    let fields = table(map)
-        .0
-        .into_iter()
-        .filter_map(|(name, field)| match name.as_str() {
-            "first-time" => Some(("time".into(), field)),
-            "last-time" => None,
-            "ttl" => Some((
-                "original-expiration".into(),
-                field.as_i64()?.to_string().into(),
-            )),
-            _ => Some((name, field)),
-        });
-    Field::Table(fields.collect())
+/// Converts an element of `x-opt-deaths` to one of `x-death`, for a dead letter that a client has
+/// published again.
+fn convert_death(map: Value<'_>) -> Field {
+    let mut fields = Vec::new();
+    for (name, field) in checked_map_to_table(map).0 {
+        match name.as_str() {
+            "first-time" => fields.push(("time".into(), field)),
+            "last-time" => {}
+            "ttl" => {
+                if let Some(ttl_ms) = field.as_i64() {
+                    fields.push(("original-expiration".into(), ttl_ms.to_string().into()));
+                }
+            }
+            _ => fields.push((name, field)),
+        }
+    }
+    Field::Table(Table(fields))
 }
 
-/// A UUID as text (RFC 9562).
-pub fn urn(uuid: [u8; 16]) -> String {
+/// Formats a UUID as `urn:uuid:…` (RFC 9562).
+pub fn uuid_to_urn(uuid: [u8; 16]) -> String {
     let hex = format!("{:032x}", u128::from_be_bytes(uuid));
     let groups = [0..8, 8..12, 12..16, 16..20, 20..32].map(|group| &hex[group]);
     format!("urn:uuid:{}", groups.join("-"))
 }
 
-pub(crate) fn uuid(text: &str) -> Option<[u8; 16]> {
+/// Parses `urn:uuid:…`. Returns `None` unless the text has exactly the form of [`uuid_to_urn`],
+/// apart from the case of its digits.
+pub(crate) fn uuid_from_urn(text: &str) -> Option<[u8; 16]> {
     let hex = text.strip_prefix("urn:uuid:")?.replace('-', "");
     let uuid = u128::from_str_radix(&hex, 16).ok()?.to_be_bytes();
-    urn(uuid).eq_ignore_ascii_case(text).then_some(uuid)
+    uuid_to_urn(uuid).eq_ignore_ascii_case(text).then_some(uuid)
 }
 
 /// Writes a table as a map whose keys are strings.
@@ -212,77 +280,87 @@ pub fn put_table(out: &mut Writer<'_>, table: &Table) {
     put_map(out, entries(table), Value::String, NESTING_MAX);
 }
 
-/// A durable message that has only annotations, a creation time in milliseconds since 1970, and an
-/// empty body.
+/// Encodes a durable message that has only annotations, a creation time in milliseconds since 1970,
+/// and an empty body.
 pub fn annotated_message(annotations: &Table, created_ms: u64) -> BytesMut {
     let mut message = BytesMut::new();
     let out = &mut Writer::new(&mut message);
-    out.described(HEADER)
-        .list(|list| list.put(Value::Bool(true)));
+    // The header's first field is `durable`.
+    out.described(HEADER).list(|header| header.put(true));
     put_map(
         out.described(MESSAGE_ANNOTATIONS),
         entries(annotations),
         Value::Symbol,
         NESTING_MAX,
     );
-    out.described(PROPERTIES).list(|list| {
-        (0..Property::CreationTime as usize).for_each(|_| list.put(Value::Null));
-        list.put(Value::Timestamp(created_ms.cast_signed()));
-    });
+    let created = Value::Timestamp(created_ms.cast_signed());
+    put_properties_section(out, &[(Property::CreationTime, Some(created))]);
     start_data(&mut message, 0);
     message
 }
 
+/// Iterates over a table's fields, with their names as `&str`.
 fn entries(table: &Table) -> impl Iterator<Item = (&str, &Field)> {
     table.iter().map(|(name, field)| (name.as_str(), field))
 }
 
-/// Unlike a table, a map must not have a key twice.
+/// Writes `fields` as a map, with keys of the type that `to_key` gives them. Values may nest
+/// `depth` more levels. Fields that cannot be converted are left out.
 fn put_map<'a>(
     out: &mut Writer<'_>,
     fields: impl Iterator<Item = (&'a str, &'a Field)>,
-    key: fn(&'a str) -> Value<'a>,
+    to_key: fn(&'a str) -> Value<'a>,
     depth: usize,
 ) {
-    let mut seen = BTreeSet::new();
+    let mut seen_names = BTreeSet::new();
     out.map(|map| {
-        for (name, field) in fields.filter(|(name, _)| seen.insert(*name)) {
-            put_field(map, Some(key(name)), field, depth);
+        for (name, field) in fields {
+            // Unlike a table, a map must not have a key twice.
+            let is_first = seen_names.insert(name);
+            if is_first {
+                put_field(map, Some(to_key(name)), field, depth);
+            }
         }
     });
 }
 
-/// Writes the key, if there is one, and the field, or neither.
+/// Writes a field value, after its `key` if it has one. Writes nothing if the value has no
+/// counterpart, or is an array or a table and `depth` allows no more nesting.
 fn put_field(out: &mut Writer<'_>, key: Option<Value<'_>>, field: &Field, depth: usize) {
-    let simple = simple(field);
-    if simple.is_none() && !matches!(field, Field::Array(_) | Field::Table(_) if depth > 0) {
+    let simple_value = to_simple_value(field);
+    let is_compound = matches!(field, Field::Array(_) | Field::Table(_));
+    let is_convertible = simple_value.is_some() || (is_compound && depth > 0);
+    if !is_convertible {
         return;
     }
+
     if let Some(key) = key {
         out.put(key);
     }
     match field {
-        Field::Array(fields) => out.list(|list| {
-            fields
-                .iter()
-                .for_each(|field| put_field(list, None, field, depth - 1))
+        Field::Array(elements) => out.list(|list| {
+            for element in elements {
+                put_field(list, None, element, depth - 1);
+            }
         }),
-        Field::Table(table) => {
-            // A symbol has only ASCII, and clients fail on any other.
-            let key = |name| {
-                if str::is_ascii(name) {
-                    Value::Symbol(name)
-                } else {
-                    Value::String(name)
-                }
-            };
-            put_map(out, entries(table), key, depth - 1);
-        }
-        _ => out.put(simple),
+        Field::Table(table) => put_map(out, entries(table), symbol_if_ascii, depth - 1),
+        _ => out.put(simple_value),
     }
 }
 
-pub(crate) fn simple(field: &Field) -> Option<Value<'_>> {
+/// The key for a field of a nested table: a symbol if possible, or else a string. A symbol may have
+/// only ASCII, and clients fail on any other.
+fn symbol_if_ascii(name: &str) -> Value<'_> {
+    if name.is_ascii() {
+        Value::Symbol(name)
+    } else {
+        Value::String(name)
+    }
+}
+
+/// Converts a field value to an AMQP 1.0 value of a simple type. Returns `None` for an array, a
+/// table, a decimal, or a timestamp that is out of range.
+pub(crate) fn to_simple_value(field: &Field) -> Option<Value<'_>> {
     Some(match *field {
         Field::Void => Value::Null,
         Field::Bool(truth) => Value::Bool(truth),
@@ -295,7 +373,7 @@ pub(crate) fn simple(field: &Field) -> Option<Value<'_>> {
         Field::I64(number) => Value::I64(number),
         Field::F32(number) => Value::F32(number),
         Field::F64(number) => Value::F64(number),
-        Field::Timestamp(seconds) => timestamp(seconds)?,
+        Field::Timestamp(seconds) => to_timestamp(seconds)?,
         Field::LongStr(ref bytes) if bytes.len() <= TEXT_LEN_MAX && !bytes.contains(&0) => {
             str::from_utf8(bytes).map_or(Value::Binary(bytes), Value::String)
         }
@@ -304,99 +382,154 @@ pub(crate) fn simple(field: &Field) -> Option<Value<'_>> {
     })
 }
 
-fn timestamp<'a>(seconds: u64) -> Option<Value<'a>> {
+/// Converts seconds since 1970 to a timestamp, unless its milliseconds would overflow.
+fn to_timestamp<'a>(seconds: u64) -> Option<Value<'a>> {
     seconds
         .cast_signed()
         .checked_mul(1_000)
         .map(Value::Timestamp)
 }
 
-/// The sections after the header for a message with these encoded properties: their first bytes,
-/// and the end of `body` that follows those.
+/// Converts an AMQP 0-9-1 message, given by its `encoded` properties and its `body`, to the AMQP
+/// 1.0 sections after the header. Returns their newly written beginning, and the end of `body` that
+/// must follow it.
 pub fn to_sections<'a>(encoded: &[u8], body: &'a [u8]) -> (BytesMut, &'a [u8]) {
     let encoded = Bytes::copy_from_slice(encoded);
     let mut properties = Properties::decode(&encoded).unwrap_or_default();
     let headers = properties.headers.take().unwrap_or_default();
-    let is_encoded = properties.kind.as_deref() == Some(ENCODED);
-    let inner = is_encoded.then(|| Sections::read(body).ok()).flatten();
-    // Only the outer user id was checked against the publisher's login. A body that claims another
-    // one stays opaque.
-    let user_id = Value::from(properties.user_id.as_ref().map(|user| user.as_bytes()));
-    let inner =
-        inner.filter(|inner| [Value::Null, user_id].contains(&inner.property(Property::UserId)));
+    let embedded = embedded_sections(&properties, body);
+
     let mut head = BytesMut::with_capacity(128 + encoded.len());
     let out = &mut Writer::new(&mut head);
-
-    let kind = properties.kind.take().map(Field::from);
-    let annotations = entries(&headers).filter_map(|(name, field)| match name {
-        "CC" => Some(("x-cc", field)),
-        _ => name.starts_with("x-").then_some((name, field)),
-    });
-    let annotations = kind
-        .iter()
-        .map(|kind| ("x-basic-type", kind))
-        .chain(annotations);
-    put_map(
-        out.described(MESSAGE_ANNOTATIONS),
-        annotations,
-        Value::Symbol,
-        NESTING_MAX,
-    );
-    match inner.unwrap_or_default().properties {
+    put_annotations(out, properties.kind.take(), &headers);
+    // A section in the body takes precedence over the one that would be converted.
+    match embedded.unwrap_or_default().properties {
         Value::Null => put_properties(out, &properties, raw_ids(&encoded)),
-        given => out.described(PROPERTIES).put(given),
+        section => out.described(PROPERTIES).put(section),
     }
-    let own = || {
-        entries(&headers).filter(|(name, field)| !name.starts_with("x-") && simple(field).is_some())
-    };
-    match inner.unwrap_or_default().application_properties {
-        Value::Null if own().next().is_none() => {}
-        Value::Null => put_map(
-            out.described(APPLICATION_PROPERTIES),
-            own(),
-            Value::String,
-            0,
-        ),
-        given => out.described(APPLICATION_PROPERTIES).put(given),
+    match embedded.unwrap_or_default().application_properties {
+        Value::Null => put_application_properties(out, &headers),
+        section => out.described(APPLICATION_PROPERTIES).put(section),
     }
-    if let Some(inner) = inner {
-        return (head, inner.body.0);
+
+    if let Some(embedded) = embedded {
+        return (head, embedded.body.0);
     }
     start_data(&mut head, body.len());
     (head, body)
 }
 
+/// The AMQP 1.0 sections in the body of an AMQP 0-9-1 message, if its `type` says that it has them
+/// and they can be trusted.
+fn embedded_sections<'a>(properties: &Properties, body: &'a [u8]) -> Option<Sections<'a>> {
+    if properties.kind.as_deref() != Some(ENCODED) {
+        return None;
+    }
+    let sections = Sections::read(body).ok()?;
+
+    // Only the outer user id was checked against the publisher's login. A body that claims another
+    // one stays opaque.
+    let outer_user = Value::from(properties.user_id.as_ref().map(ShortStr::as_bytes));
+    let inner_user = sections.property(Property::UserId);
+    (inner_user.is_null() || inner_user == outer_user).then_some(sections)
+}
+
+/// Writes the message-annotations section, from the property `type` (`kind`), the header CC and the
+/// headers whose names start with `x-`.
+fn put_annotations(out: &mut Writer<'_>, kind: Option<ShortStr>, headers: &Table) {
+    let kind = kind.map(Field::from);
+    let from_kind = kind.iter().map(|kind| ("x-basic-type", kind));
+    let from_headers = entries(headers).filter_map(|(name, field)| match name {
+        "CC" => Some(("x-cc", field)),
+        _ if name.starts_with("x-") => Some((name, field)),
+        _ => None,
+    });
+    put_map(
+        out.described(MESSAGE_ANNOTATIONS),
+        from_kind.chain(from_headers),
+        Value::Symbol,
+        NESTING_MAX,
+    );
+}
+
+/// Writes the application-properties section, from the headers of simple types whose names do not
+/// start with `x-`. Writes nothing if there are none.
+fn put_application_properties(out: &mut Writer<'_>, headers: &Table) {
+    let mut fields = entries(headers)
+        .filter(|(name, field)| !name.starts_with("x-") && to_simple_value(field).is_some())
+        .peekable();
+    if fields.peek().is_some() {
+        put_map(
+            out.described(APPLICATION_PROPERTIES),
+            fields,
+            Value::String,
+            0,
+        );
+    }
+}
+
 /// Appends the start of a data section: its descriptor, and the format code and length of a binary.
 pub(crate) fn start_data(head: &mut BytesMut, len: usize) {
     Writer::new(head).described(DATA);
-    head.extend_from_slice(&[0xb0]);
+    head.extend_from_slice(&[format_code::VBIN32]);
     head.extend_from_slice(&(len as u32).to_be_bytes());
 }
 
-fn put_properties(out: &mut Writer<'_>, properties: &Properties, ids: [Option<&[u8]>; 2]) {
-    let [message_id, correlation_id] = ids.map(|id| match str::from_utf8(id?) {
-        Ok(text) => Some(uuid(text).map_or(Value::String(text), Value::Uuid)),
-        Err(_) => id.map(Value::Binary),
-    });
+/// Writes the properties section for AMQP 0-9-1 `properties`. The two ids are taken from `ids`,
+/// because they need not be UTF-8.
+fn put_properties(out: &mut Writer<'_>, properties: &Properties, ids: RawIds<'_>) {
+    let user_id = properties.user_id.as_ref().map(ShortStr::as_bytes);
     let reply_to = properties.reply_to.as_deref().map(address::of_queue);
+    let content_type = properties.content_type.as_deref();
+    let content_encoding = properties.content_encoding.as_deref();
     let fields = [
-        message_id,
-        properties
-            .user_id
-            .as_ref()
-            .map(|user| Value::Binary(user.as_bytes())),
-        None,
-        None,
-        reply_to.as_deref().map(Value::String),
-        correlation_id,
-        properties.content_type.as_deref().map(Value::Symbol),
-        properties.content_encoding.as_deref().map(Value::Symbol),
-        None,
-        properties.timestamp.and_then(timestamp),
-        properties.app_id.as_deref().map(Value::String),
+        (Property::MessageId, ids.message_id.map(to_id)),
+        (Property::UserId, user_id.map(Value::Binary)),
+        (Property::ReplyTo, reply_to.as_deref().map(Value::String)),
+        (Property::CorrelationId, ids.correlation_id.map(to_id)),
+        (Property::ContentType, content_type.map(Value::Symbol)),
+        (
+            Property::ContentEncoding,
+            content_encoding.map(Value::Symbol),
+        ),
+        (
+            Property::CreationTime,
+            properties.timestamp.and_then(to_timestamp),
+        ),
+        (
+            Property::GroupId,
+            properties.app_id.as_deref().map(Value::String),
+        ),
     ];
-    if let Some(last) = fields.iter().rposition(Option::is_some) {
-        out.described(PROPERTIES)
-            .list(|list| fields[..=last].iter().for_each(|field| list.put(*field)));
+    put_properties_section(out, &fields);
+}
+
+/// Converts the bytes of a message id or a correlation id to a UUID, a string or a binary: the
+/// first of these that they can be.
+fn to_id(bytes: &[u8]) -> Value<'_> {
+    match str::from_utf8(bytes) {
+        Ok(text) => uuid_from_urn(text).map_or(Value::String(text), Value::Uuid),
+        Err(_) => Value::Binary(bytes),
     }
+}
+
+/// Writes a properties section with these fields, unless none of them has a value. The section is a
+/// list that ends with the last value, and has null for the absent fields before it.
+pub(crate) fn put_properties_section(
+    out: &mut Writer<'_>,
+    fields: &[(Property, Option<Value<'_>>)],
+) {
+    let mut values = [None; Property::ALL.len()];
+    for (property, value) in fields {
+        values[*property as usize] = *value;
+    }
+
+    let Some(last) = values.iter().rposition(Option::is_some) else {
+        return;
+    };
+    out.described(PROPERTIES).list(|list| {
+        for value in &values[..=last] {
+            list.put(*value);
+        }
+    });
 }

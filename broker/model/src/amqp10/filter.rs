@@ -1,7 +1,7 @@
 //! Filter expressions (OASIS, AMQP Filter Expressions 1.0), by which a consumer selects messages of
 //! a stream.
 //!
-//! Property filters, application property filters and SQL filters all become a [`condition`].
+//! Property filters, application property filters and SQL filters are all parsed to conditions.
 //! Where the standard leaves room, RabbitMQ decides.
 
 use std::cell::{Cell, OnceCell};
@@ -26,51 +26,63 @@ const ENTRIES_MAX: usize = 16;
 /// The priority of a message that has none (AMQP 1.0, section 3.2.1).
 const DEFAULT_PRIORITY: u8 = 4;
 
+// The numeric descriptors of the three kinds of filters.
+const SQL_FILTER: u64 = 0x120;
+const PROPERTIES_FILTER: u64 = 0x173;
+const APPLICATION_PROPERTIES_FILTER: u64 = 0x174;
+
 /// A consumer's conditions. A message must fulfil all of them.
 #[derive(Debug)]
 pub struct Expressions(Vec<Expression>);
 
 type Expression = condition::Expression<Field>;
 
+/// What a condition can read from a message or its surroundings.
 #[derive(Debug)]
 enum Field {
+    /// The current time in milliseconds: `UTC()` in an SQL filter.
     Now,
     Priority,
     Property(Property),
     ApplicationProperty(String),
+    /// True if the message has this application property, and its value is null or can be compared.
     HasApplicationProperty(String),
 }
 
 /// The comparison of one message with a consumer's conditions.
 struct Comparison<'a> {
     sections: &'a Sections<'a>,
-    /// Each property is looked up once at most.
+    /// The fields of the properties section by position. Each is decoded at most once.
     properties: [OnceCell<Value<'a>>; Property::ALL.len()],
     priority: u8,
     now_ms: u64,
+    /// The work so far, in the unit of [`COST_MAX`].
     cost: Cell<usize>,
 }
 
 /// Whether this is a property, application property or SQL filter that can be applied.
 pub fn is_valid(described: Value<'_>) -> bool {
-    parse(described).is_some()
+    parse_filter(described).is_some()
 }
 
 /// Whether the value has the descriptor of an SQL filter.
 pub fn is_sql(described: Value<'_>) -> bool {
-    matches!(described, Value::Described(filter) if filter.is(0x120, "amqp:sql-filter"))
+    matches!(described, Value::Described(filter) if filter.is(SQL_FILTER, "amqp:sql-filter"))
 }
 
 impl Expressions {
     /// Parses filters that are encoded one after the other. `None` if there is no [valid](is_valid)
     /// one.
     pub fn parse(mut encoded: &[u8]) -> Option<Self> {
-        let filters = std::iter::from_fn(|| Value::read(&mut encoded).ok());
-        let conditions: Vec<_> = filters.filter_map(parse).flatten().collect();
+        let mut conditions = Vec::new();
+        while let Ok(filter) = Value::read(&mut encoded) {
+            conditions.extend(parse_filter(filter).unwrap_or_default());
+        }
         (!conditions.is_empty()).then_some(Self(conditions))
     }
 
-    /// Whether a message matches. Adds the work to `cost`: see [`COST_MAX`].
+    /// Whether a message fulfils all conditions. Adds the work to `cost`, in the unit of
+    /// [`COST_MAX`].
     pub fn matches(
         &self,
         sections: &Sections<'_>,
@@ -84,6 +96,7 @@ impl Expressions {
                 *cost += items.len() * STEP_COST;
             }
         }
+
         let evaluation = Comparison {
             sections,
             properties: Default::default(),
@@ -91,109 +104,136 @@ impl Expressions {
             now_ms,
             cost: Cell::new(0),
         };
-        let is_match = self
-            .0
-            .iter()
-            .all(|condition| evaluation.truth(condition) == Some(true));
+        let is_match = self.0.iter().all(|condition| evaluation.is_true(condition));
         *cost += evaluation.cost.get();
         is_match && evaluation.cost.get() <= COST_MAX
     }
 }
 
-/// The conditions of one filter.
-fn parse(described: Value<'_>) -> Option<Vec<Expression>> {
+/// Parses one filter to its conditions. Returns `None` if it is invalid, or of an unknown kind.
+fn parse_filter(described: Value<'_>) -> Option<Vec<Expression>> {
     let Value::Described(filter) = described else {
         return None;
     };
     let value = filter.value();
-    let condition = match value {
-        Value::String(text) if is_sql(described) => return Some(vec![sql::parse(text)?]),
-        Value::Map(items) if !(1..=ENTRIES_MAX).contains(&(items.len() / 2)) => return None,
-        Value::Map(_) if filter.is(0x173, "amqp:properties-filter") => on_property,
-        Value::Map(_) if filter.is(0x174, "amqp:application-properties-filter") => {
-            on_application_property
-        }
-        _ => return None,
+    if let Value::String(text) = value
+        && is_sql(described)
+    {
+        return Some(vec![sql::parse(text)?]);
+    }
+
+    let Value::Map(items) = value else {
+        return None;
+    };
+    let entry_count = items.len() / 2;
+    if !(1..=ENTRIES_MAX).contains(&entry_count) {
+        return None;
+    }
+
+    let to_condition = if filter.is(PROPERTIES_FILTER, "amqp:properties-filter") {
+        property_condition
+    } else if filter.is(
+        APPLICATION_PROPERTIES_FILTER,
+        "amqp:application-properties-filter",
+    ) {
+        application_property_condition
+    } else {
+        return None;
     };
     value
         .pairs()
-        .map(|(key, wanted)| condition(key, wanted))
+        .map(|(key, expected)| to_condition(key, expected))
         .collect()
 }
 
+/// Looks a field of the properties section up by its name, written with underscores.
 fn property_named(name: &str) -> Option<Property> {
-    Property::ALL
-        .iter()
-        .find(|field| field.1 == name)
-        .map(|field| field.0)
+    let (property, _) = Property::ALL
+        .into_iter()
+        .find(|(_, known_name)| *known_name == name)?;
+    Some(property)
 }
 
-fn on_property(key: Value<'_>, wanted: Value<'_>) -> Option<Expression> {
+/// Builds the condition for one entry of a property filter. Returns `None` if `key` names no
+/// property, or `expected` has a type that the property cannot have.
+fn property_condition(key: Value<'_>, expected: Value<'_>) -> Option<Expression> {
     let Value::Symbol(name) = key else {
         return None;
     };
-    // Unlike SQL filters, these write the names with hyphens.
-    let property = property_named(&name.replace('-', "_")).filter(|_| !name.contains('_'))?;
-    let has_its_type = match property {
+    // Unlike SQL filters, property filters write the names with hyphens.
+    if name.contains('_') {
+        return None;
+    }
+    let property = property_named(&name.replace('-', "_"))?;
+
+    let has_valid_type = match property {
         Property::MessageId | Property::CorrelationId => {
             matches!(
-                wanted,
+                expected,
                 Value::U64(_) | Value::Uuid(_) | Value::Binary(_) | Value::String(_)
             )
         }
-        Property::UserId => matches!(wanted, Value::Binary(_)),
-        Property::ContentType | Property::ContentEncoding => matches!(wanted, Value::Symbol(_)),
+        Property::UserId => matches!(expected, Value::Binary(_)),
+        Property::ContentType | Property::ContentEncoding => matches!(expected, Value::Symbol(_)),
         Property::AbsoluteExpiryTime | Property::CreationTime => {
-            matches!(wanted, Value::Timestamp(_))
+            matches!(expected, Value::Timestamp(_))
         }
-        Property::GroupSequence => matches!(wanted, Value::U32(_)),
+        Property::GroupSequence => matches!(expected, Value::U32(_)),
         Property::To
         | Property::Subject
         | Property::ReplyTo
         | Property::GroupId
         | Property::ReplyToGroupId => {
-            matches!(wanted, Value::String(_))
+            matches!(expected, Value::String(_))
         }
     };
-    on_field(Field::Property(property), wanted).filter(|_| has_its_type)
+    if !has_valid_type {
+        return None;
+    }
+    field_condition(Field::Property(property), expected)
 }
 
-fn on_application_property(key: Value<'_>, wanted: Value<'_>) -> Option<Expression> {
+/// Builds the condition for one entry of an application property filter. An `expected` value of
+/// null only asks that the property exists.
+fn application_property_condition(key: Value<'_>, expected: Value<'_>) -> Option<Expression> {
     let Value::String(name) = key else {
         return None;
     };
-    match wanted {
-        Value::Null => Some(Expression::Field(Field::HasApplicationProperty(
+    if expected.is_null() {
+        return Some(Expression::Field(Field::HasApplicationProperty(
             name.to_owned(),
-        ))),
-        _ => on_field(Field::ApplicationProperty(name.to_owned()), wanted),
+        )));
     }
+    field_condition(Field::ApplicationProperty(name.to_owned()), expected)
 }
 
-/// The condition that a field has the wanted value. A string can ask for a prefix or a suffix
-/// instead.
-fn on_field(field: Field, mut wanted: Value<'_>) -> Option<Expression> {
+/// Builds the condition that a field has the `expected` value.
+///
+/// A string that starts with `&p:` or `&s:` asks for a prefix or a suffix instead, and `&&` stands
+/// for a leading `&`. Returns `None` for any other string that starts with `&`.
+fn field_condition(field: Field, mut expected: Value<'_>) -> Option<Expression> {
     let field = Expression::Field(field);
-    if let Value::String(text) = wanted
-        && let Some(modified) = text.strip_prefix('&')
+    if let Value::String(text) = expected
+        && let Some(after_ampersand) = text.strip_prefix('&')
     {
-        match modified.split_once(':') {
-            Some(("p", prefix)) => {
-                return Some(Expression::StartsWith(Box::new(field), prefix.to_owned()));
-            }
-            Some(("s", suffix)) => {
-                return Some(Expression::EndsWith(Box::new(field), suffix.to_owned()));
-            }
-            _ if modified.starts_with('&') => wanted = Value::String(modified),
-            _ => return None,
+        if let Some(prefix) = after_ampersand.strip_prefix("p:") {
+            return Some(Expression::StartsWith(Box::new(field), prefix.to_owned()));
         }
+        if let Some(suffix) = after_ampersand.strip_prefix("s:") {
+            return Some(Expression::EndsWith(Box::new(field), suffix.to_owned()));
+        }
+        if !after_ampersand.starts_with('&') {
+            return None;
+        }
+        expected = Value::String(after_ampersand);
     }
-    Some(match scalar(wanted) {
-        Some(wanted) => {
-            Expression::Equal(Box::new([field, Expression::Constant(wanted.into_owned())]))
-        }
-        None => Expression::Constant(Scalar::Bool(false)),
-    })
+
+    let Some(constant) = to_scalar(expected) else {
+        // No field equals a value that cannot be compared.
+        return Some(Expression::Constant(Scalar::Bool(false)));
+    };
+    let constant = Expression::Constant(constant.into_owned());
+    Some(Expression::Equal(Box::new([field, constant])))
 }
 
 impl<'a> Evaluation<'a, Field> for Comparison<'a> {
@@ -203,13 +243,15 @@ impl<'a> Evaluation<'a, Field> for Comparison<'a> {
         match field {
             Field::Now => Some(Scalar::Integer(self.now_ms.into())),
             Field::Priority => Some(Scalar::Integer(self.priority.into())),
-            Field::Property(name) => scalar(
-                *self.properties[*name as usize].get_or_init(|| self.sections.property(*name)),
-            ),
-            Field::ApplicationProperty(name) => scalar(self.application_property(name)?),
-            Field::HasApplicationProperty(name) => self
-                .application_property(name)
-                .map(|value| Scalar::Bool(value.is_null() || scalar(value).is_some())),
+            Field::Property(property) => {
+                let cached = &self.properties[*property as usize];
+                to_scalar(*cached.get_or_init(|| self.sections.property(*property)))
+            }
+            Field::ApplicationProperty(name) => to_scalar(self.application_property(name)?),
+            Field::HasApplicationProperty(name) => {
+                let value = self.application_property(name)?;
+                Some(Scalar::Bool(value.is_null() || to_scalar(value).is_some()))
+            }
         }
     }
 
@@ -217,7 +259,7 @@ impl<'a> Evaluation<'a, Field> for Comparison<'a> {
         let units = match cost {
             Cost::Step => STEP_COST,
             Cost::Text(len) => len / TEXT_BYTES_PER_COST,
-            Cost::Like => like::STEPS,
+            Cost::Like => like::STEPS_PER_CHARGE,
         };
         self.cost.set(self.cost.get() + units);
         (self.cost.get() <= COST_MAX).then_some(())
@@ -225,11 +267,13 @@ impl<'a> Evaluation<'a, Field> for Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
+    /// Searches the application properties for `name`, and charges for each entry on the way.
+    /// Returns `None` if the property is missing, or the cost limit is exceeded.
     fn application_property(&self, name: &str) -> Option<Value<'a>> {
-        let len = |value: Value<'_>| value.as_str().map_or(0, str::len);
+        let text_len = |value: Value<'_>| value.as_str().map_or(0, str::len);
         for (key, value) in self.sections.application_properties.pairs() {
             self.charge(Cost::Step)?;
-            self.charge(Cost::Text(len(key) + len(value)))?;
+            self.charge(Cost::Text(text_len(key) + text_len(value)))?;
             if key.as_str() == Some(name) {
                 return Some(value);
             }
@@ -238,8 +282,9 @@ impl<'a> Comparison<'a> {
     }
 }
 
-/// `None` for null, decimals, infinities, NaN and compound values.
-fn scalar(value: Value<'_>) -> Option<Scalar<'_>> {
+/// Converts a value to one that conditions can compare. Returns `None` for null, decimals,
+/// infinities, NaN and compound values.
+fn to_scalar(value: Value<'_>) -> Option<Scalar<'_>> {
     Some(match value {
         Value::Bool(truth) => Scalar::Bool(truth),
         Value::F32(number) => Scalar::finite(number.into())?,

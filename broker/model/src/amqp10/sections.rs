@@ -1,9 +1,13 @@
 //! The sections of a message (AMQP 1.0, 3.2).
 //!
 //! ```text
-//! [header] [delivery-annotations] [message-annotations] [properties] [application-properties] body+ [footer]
-//! └───────────────────────── head: a stored message's properties ───────────────────────────┘ └─ its body ─┘
-//!                                                       └─────────── passed on byte for byte ──────────────┘
+//! [header]                  ┐
+//! [delivery-annotations]    │ the head, stored as
+//! [message-annotations]     │ a message's properties
+//! [properties]              │                         ┐
+//! [application-properties]  ┘                         │ passed on
+//! body+                     ┐ stored as               │ byte for byte
+//! [footer]                  ┘ its body                ┘
 //! ```
 //!
 //! The head is checked in full when a message arrives. What is inside a body section only matters
@@ -14,14 +18,23 @@ use std::borrow::Cow;
 use bytes::BytesMut;
 
 use super::value::{Described, Error, Value, Writer};
+use crate::types::short_str::cut_to;
 
+/// The descriptor of the header section (3.2.1).
 pub const HEADER: u8 = 0x70;
+/// The descriptor of the message-annotations section (3.2.3).
 pub const MESSAGE_ANNOTATIONS: u8 = 0x72;
+/// The descriptor of the properties section (3.2.4).
 pub const PROPERTIES: u8 = 0x73;
+/// The descriptor of the application-properties section (3.2.5).
 pub const APPLICATION_PROPERTIES: u8 = 0x74;
+/// The descriptor of a body section with binary data (3.2.6).
 pub const DATA: u8 = 0x75;
+/// The descriptor of a body section with a list: amqp-sequence (3.2.7).
 pub const SEQUENCE: u8 = 0x76;
+/// The descriptor of a body section with one value: amqp-value (3.2.8).
 pub const VALUE: u8 = 0x77;
+/// The descriptor of the footer section (3.2.9).
 pub const FOOTER: u8 = 0x78;
 
 /// The symbolic descriptors, from [`HEADER`] to [`FOOTER`].
@@ -37,28 +50,43 @@ const DESCRIPTORS: [&str; 9] = [
     "amqp:footer:map",
 ];
 
-/// Exchanges and queues decode a head in one step. With these limits, that costs about as much as
-/// the properties in one AMQP 0-9-1 frame can.
+/// The most bytes before the body. Exchanges and queues decode a head in one step. With this limit
+/// and [`HEAD_VALUES_MAX`], that costs about as much as the properties in one AMQP 0-9-1 frame can.
 const HEAD_LEN_MAX: usize = 1 << 20;
+/// The most values before the body, at all depths.
 const HEAD_VALUES_MAX: usize = 1 << 16;
-/// Each delivery in another protocol joins the sections of a body, even if they are all empty.
+/// The most sections of a message. Each delivery in another protocol joins the sections of a body,
+/// even if they are all empty.
 const SECTIONS_MAX: usize = 1 << 16;
 
 /// The fields of the properties section, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Property {
+    /// The application's id of the message.
     MessageId,
+    /// The user who has published the message.
     UserId,
+    /// The address that the message is for.
     To,
+    /// A summary of the message's content.
     Subject,
+    /// The address to which a reply should be sent.
     ReplyTo,
+    /// The application's id that matches a reply with its request.
     CorrelationId,
+    /// The MIME type of the body's data.
     ContentType,
+    /// The encoding of the body's data, such as `gzip`.
     ContentEncoding,
+    /// The time at which the message expires.
     AbsoluteExpiryTime,
+    /// The time at which the message was created.
     CreationTime,
+    /// The group to which the message belongs.
     GroupId,
+    /// The message's position within its group.
     GroupSequence,
+    /// The group to which a reply should belong.
     ReplyToGroupId,
 }
 
@@ -85,11 +113,15 @@ impl Property {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Sections<'a> {
     header: Value<'a>,
+    /// The map of the message-annotations section.
     pub annotations: Value<'a>,
+    /// The list of the properties section. [`Sections::property`] reads its fields.
     pub properties: Value<'a>,
+    /// The map of the application-properties section.
     pub application_properties: Value<'a>,
-    /// The offset of the bare message.
-    pub(super) bare_at: usize,
+    /// The offset of the bare message: the first section after the header and the annotations.
+    pub(super) bare_offset: usize,
+    /// The body sections and the footer.
     pub body: Body<'a>,
 }
 
@@ -97,8 +129,11 @@ pub struct Sections<'a> {
 /// as absent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Header {
+    /// Whether the message must survive a restart of the broker.
     pub durable: bool,
+    /// The message's priority; higher is delivered first.
     pub priority: Option<u8>,
+    /// The message's time to live in milliseconds.
     pub ttl_ms: Option<u32>,
 }
 
@@ -108,71 +143,80 @@ pub struct Body<'a>(pub &'a [u8]);
 
 impl<'a> Sections<'a> {
     /// Reads and checks a message from a client.
+    ///
+    /// # Errors
+    ///
+    /// If a section is malformed or out of order, the message has no body, its head exceeds a
+    /// limit, or an annotation's key is not a symbol that starts with `x-`.
     pub fn read(payload: &'a [u8]) -> Result<Self, Error> {
         let mut sections = Self::default();
-        let mut rest = payload;
-        let mut last = 0;
-        let mut values = 0;
-        let mut count = 0;
-        while !rest.is_empty() {
-            count += 1;
-            if count > SECTIONS_MAX {
+        let mut input = payload;
+        let mut previous_code = 0;
+        let mut head_values = 0;
+        let mut section_count = 0;
+        while !input.is_empty() {
+            section_count += 1;
+            if section_count > SECTIONS_MAX {
                 return Err(Error::Invalid("size: more than 65536 sections"));
             }
-            let start = rest;
-            let (code, section) = take_section(&mut rest)?;
-            let is_in_order = match last {
-                DATA | SEQUENCE => code == last || code == FOOTER,
-                _ => code > last,
-            };
-            if !is_in_order {
+
+            let from_section = input;
+            let (code, section) = take_section(&mut input)?;
+            if !may_follow(previous_code, code) {
                 return Err(Error::Invalid("order of sections"));
             }
-            if code < DATA {
-                let contents = contents(code, section)?;
-                let end = payload.len() - rest.len();
+
+            if is_head(code) {
+                let contents = typed_contents(code, section)?;
+                let end = payload.len() - input.len();
                 if end > HEAD_LEN_MAX {
                     return Err(Error::Invalid("size: more than 1 MiB precedes the body"));
                 }
-                values += contents.check()?;
+                head_values += contents.check()?;
                 sections.set(code, contents, end);
             } else if code != VALUE {
-                contents(code, section)?;
+                typed_contents(code, section)?;
             }
-            if last < DATA && (DATA..FOOTER).contains(&code) {
-                sections.body = Body(start);
+
+            let starts_body = is_head(previous_code) && matches!(code, DATA | SEQUENCE | VALUE);
+            if starts_body {
+                sections.body = Body(from_section);
             }
-            last = code;
+            previous_code = code;
+        }
+
+        if sections.body.0.is_empty() {
+            return Err(Error::Invalid("message: it has no body"));
+        }
+        if head_values > HEAD_VALUES_MAX {
+            return Err(Error::Invalid(
+                "size: more than 65536 values precede the body",
+            ));
         }
         let is_extension = |(key, _)| matches!(key, Value::Symbol(key) if key.starts_with("x-"));
-        if sections.body.0.is_empty() {
-            Err(Error::Invalid("message: it has no body"))
-        } else if values > HEAD_VALUES_MAX {
-            Err(Error::Invalid(
-                "size: more than 65536 values precede the body",
-            ))
-        } else if !sections.annotations.pairs().all(is_extension) {
-            Err(Error::Invalid(
+        if !sections.annotations.pairs().all(is_extension) {
+            return Err(Error::Invalid(
                 "annotation key: it must be a symbol that starts with x-",
-            ))
-        } else {
-            Ok(sections)
+            ));
         }
+        Ok(sections)
     }
 
-    /// The sections of a message that was checked before, or written by the broker.
-    pub fn of(head: &'a [u8], body: &'a [u8]) -> Self {
+    /// Creates a view of a message that was checked before, or written by the broker. Nothing is
+    /// checked again.
+    pub fn from_trusted(head: &'a [u8], body: &'a [u8]) -> Self {
         let mut sections = Self {
             body: Body(body),
             ..Self::default()
         };
-        let mut rest = head;
-        while let Ok((code, section)) = take_section(&mut rest) {
-            sections.set(code, section.value(), head.len() - rest.len());
+        let mut input = head;
+        while let Ok((code, section)) = take_section(&mut input) {
+            sections.set(code, section.value(), head.len() - input.len());
         }
         sections
     }
 
+    /// Records the `contents` of the head's section `code`, which ends at the offset `end`.
     fn set(&mut self, code: u8, contents: Value<'a>, end: usize) {
         match code {
             HEADER => self.header = contents,
@@ -182,19 +226,22 @@ impl<'a> Sections<'a> {
             _ => {}
         }
         if code < PROPERTIES {
-            self.bare_at = end;
+            self.bare_offset = end;
         }
     }
 
+    /// Decodes the first three fields of the header section.
     pub fn header(&self) -> Header {
         let mut header = Header::default();
-        for field in (0..3).zip(self.header.multiple()) {
-            match field {
-                (0, Value::Bool(durable)) => header.durable = durable,
-                (1, Value::U8(priority)) => header.priority = Some(priority),
-                (2, Value::U32(ttl_ms)) => header.ttl_ms = Some(ttl_ms),
-                _ => {}
-            }
+        let mut fields = self.header.multiple();
+        if let Some(Value::Bool(durable)) = fields.next() {
+            header.durable = durable;
+        }
+        if let Some(Value::U8(priority)) = fields.next() {
+            header.priority = Some(priority);
+        }
+        if let Some(Value::U32(ttl_ms)) = fields.next() {
+            header.ttl_ms = Some(ttl_ms);
         }
         header
     }
@@ -209,16 +256,17 @@ impl<'a> Sections<'a> {
 }
 
 impl<'a> Body<'a> {
-    /// [`DATA`], [`SEQUENCE`] or [`VALUE`].
+    /// The descriptor of the body's sections: [`DATA`], [`SEQUENCE`] or [`VALUE`].
     pub fn kind(mut self) -> u8 {
         take_section(&mut self.0).map_or(VALUE, |(code, _)| code)
     }
 
-    /// The unchecked contents of the sections with this code.
+    /// Iterates over the unchecked contents of the sections with the descriptor `code`.
     pub fn all(mut self, code: u8) -> impl Iterator<Item = Value<'a>> {
         std::iter::from_fn(move || take_section(&mut self.0).ok())
-            .filter(move |(other, _)| *other == code)
-            .filter_map(|(_, section)| Some(section.split().ok()?.1))
+            .filter(move |(section_code, _)| *section_code == code)
+            .filter_map(|(_, section)| section.split().ok())
+            .map(|(_, contents)| contents)
     }
 
     /// The body for other protocols: data sections are joined, and any other body stays encoded.
@@ -234,31 +282,45 @@ impl<'a> Body<'a> {
         joined
     }
 
-    /// A body with the first `len_max` bytes of this one's data or text, and the number of bytes
-    /// left out. Any other body is cut off as it is encoded.
+    /// Shortens the body to the first `len_max` bytes of its data or text. Returns the new body,
+    /// and the number of bytes left out. Any other kind of body is cut off as it is encoded.
     pub fn truncate(self, len_max: usize) -> (BytesMut, usize) {
         if let Some(Value::String(text)) = self.all(VALUE).next() {
-            let kept = crate::types::short_str::cut_to(text, len_max);
-            return (
-                Writer::collect(|out| out.described(VALUE).put(kept)),
-                text.len() - kept.len(),
-            );
+            let kept = cut_to(text, len_max);
+            let body = Writer::collect(|out| out.described(VALUE).put(kept));
+            return (body, text.len() - kept.len());
         }
+
         let bytes = self.bytes();
-        let (kept, rest) = bytes.split_at(bytes.len().min(len_max));
-        match self.kind() {
-            DATA => (
-                Writer::collect(|out| out.described(DATA).put(kept)),
-                rest.len(),
-            ),
-            _ => (kept.into(), rest.len()),
-        }
+        let (kept, cut_off) = bytes.split_at(bytes.len().min(len_max));
+        let body = if self.kind() == DATA {
+            Writer::collect(|out| out.described(DATA).put(kept))
+        } else {
+            kept.into()
+        };
+        (body, cut_off.len())
     }
 }
 
+/// Whether the section with the descriptor `code` stands before the body.
+fn is_head(code: u8) -> bool {
+    code < DATA
+}
+
+/// Whether the section `code` may follow the section `previous_code`. Descriptors must ascend, but
+/// a body may consist of several data sections or several sequence sections.
+fn may_follow(previous_code: u8, code: u8) -> bool {
+    match previous_code {
+        DATA | SEQUENCE => code == previous_code || code == FOOTER,
+        _ => code > previous_code,
+    }
+}
+
+/// Takes one section off the front of `input`. Returns it with its numeric descriptor, even if the
+/// symbolic one was used.
 #[inline]
-fn take_section<'a>(rest: &mut &'a [u8]) -> Result<(u8, Described<'a>), Error> {
-    let Value::Described(section) = Value::read(rest)? else {
+fn take_section<'a>(input: &mut &'a [u8]) -> Result<(u8, Described<'a>), Error> {
+    let Value::Described(section) = Value::read(input)? else {
         return Err(Error::Invalid("section"));
     };
     let code = match section.descriptor() {
@@ -271,15 +333,17 @@ fn take_section<'a>(rest: &mut &'a [u8]) -> Result<(u8, Described<'a>), Error> {
     Ok((code.ok_or(Error::Invalid("section"))?, section))
 }
 
-/// The contents of any section but an amqp-value, if they have the right type.
-fn contents(code: u8, section: Described<'_>) -> Result<Value<'_>, Error> {
+/// Returns the contents of a section, and fails unless they have the type that its descriptor
+/// `code` requires. Not for an amqp-value section, which may have any type.
+fn typed_contents(code: u8, section: Described<'_>) -> Result<Value<'_>, Error> {
     let (_, contents) = section.split()?;
-    let is_right = match code {
+    let has_required_type = match code {
         HEADER | PROPERTIES | SEQUENCE => matches!(contents, Value::List(_)),
         DATA => matches!(contents, Value::Binary(_)),
         _ => matches!(contents, Value::Map(_)),
     };
-    is_right
-        .then_some(contents)
-        .ok_or(Error::Invalid("type of a section"))
+    if !has_required_type {
+        return Err(Error::Invalid("type of a section"));
+    }
+    Ok(contents)
 }

@@ -2,20 +2,33 @@
 
 use super::Dialect;
 
-/// A match asks whether it may go on after this many steps.
-pub(crate) const STEPS: usize = 16;
+/// A match asks its caller whether it may continue after every this many steps.
+pub(crate) const STEPS_PER_CHARGE: usize = 16;
 
-/// A parsed pattern.
+/// A parsed LIKE pattern.
 #[derive(Debug)]
-pub(crate) struct Like(Box<[Token]>, Dialect);
+pub(crate) struct Like {
+    tokens: Box<[Token]>,
+    dialect: Dialect,
+}
 
 #[derive(Clone, Copy, Debug)]
 enum Token {
+    /// Matches exactly this byte.
     Literal(u8),
-    /// `_`
-    One,
-    /// `%`
-    Any,
+    /// `_`: matches one character.
+    OneCharacter,
+    /// `%`: matches any number of characters.
+    AnyCharacters,
+}
+
+/// How far a match has come.
+#[derive(Clone, Copy, Default)]
+struct Position {
+    /// The index of the next token of the pattern.
+    token: usize,
+    /// The offset of the next byte of the text.
+    offset: usize,
 }
 
 impl Like {
@@ -30,62 +43,85 @@ impl Like {
                 continue;
             }
             match character {
-                '_' if !is_escaped => tokens.push(Token::One),
-                '%' if !is_escaped => tokens.push(Token::Any),
-                _ => tokens.extend(
-                    character
-                        .encode_utf8(&mut [0; 4])
-                        .bytes()
-                        .map(Token::Literal),
-                ),
+                '_' if !is_escaped => tokens.push(Token::OneCharacter),
+                '%' if !is_escaped => tokens.push(Token::AnyCharacters),
+                _ => {
+                    let mut buffer = [0; 4];
+                    let encoded = character.encode_utf8(&mut buffer);
+                    tokens.extend(encoded.bytes().map(Token::Literal));
+                }
             }
             is_escaped = false;
         }
-        Self(tokens.into_boxed_slice(), dialect)
+        Self {
+            tokens: tokens.into_boxed_slice(),
+            dialect,
+        }
     }
 
-    /// Whether the pattern matches all of `text`. Gives up and returns false when `may_go_on` does.
-    pub(crate) fn matches(&self, text: &[u8], may_go_on: impl Fn() -> bool) -> bool {
-        // The position after the character that starts at `at`.
-        let skip = |at: usize| match (self.1, *text.get(at)?) {
-            (Dialect::Jms, b'\n') => None,
-            (Dialect::Jms, _) => Some(at + 1),
-            (Dialect::Sql, _) => Some(
-                at + 1
-                    + text[at + 1..]
-                        .iter()
-                        .take(3)
-                        .take_while(|byte| **byte >> 6 == 2)
-                        .count(),
-            ),
-        };
-        let mut in_pattern = 0;
-        let mut in_text = 0;
-        // The positions after the latest `%` and after the bytes that it has matched. Backtracking
+    /// Whether the pattern matches all of `text`. Calls `may_continue` regularly, and gives up with
+    /// no match when that returns false.
+    pub(crate) fn matches(&self, text: &[u8], may_continue: impl Fn() -> bool) -> bool {
+        let mut position = Position::default();
+        // The position after the latest `%` and after the bytes that it has matched. Backtracking
         // to an earlier `%` cannot find a match that extending the latest one does not find.
-        let mut backtrack: Option<(usize, usize)> = None;
+        let mut after_wildcard: Option<Position> = None;
         let mut steps: usize = 0;
         loop {
             steps += 1;
-            if steps.is_multiple_of(STEPS) && !may_go_on() {
+            if steps.is_multiple_of(STEPS_PER_CHARGE) && !may_continue() {
                 return false;
             }
-            let matched_to = match self.0.get(in_pattern) {
-                None if in_text == text.len() => return true,
+
+            let Position { token, offset } = position;
+            let match_end = match self.tokens.get(token) {
+                None if offset == text.len() => return true,
                 None => None,
-                Some(Token::Literal(literal)) => {
-                    (text.get(in_text) == Some(literal)).then_some(in_text + 1)
+                Some(Token::Literal(byte)) => {
+                    (text.get(offset) == Some(byte)).then_some(offset + 1)
                 }
-                Some(Token::One) => skip(in_text),
-                Some(Token::Any) => Some(backtrack.insert((in_pattern + 1, in_text)).1),
+                Some(Token::OneCharacter) => self.skip_character(text, offset),
+                Some(Token::AnyCharacters) => {
+                    // At first, `%` matches nothing.
+                    after_wildcard = Some(Position {
+                        token: token + 1,
+                        offset,
+                    });
+                    Some(offset)
+                }
             };
-            (in_pattern, in_text) = match matched_to {
-                Some(end) => (in_pattern + 1, end),
-                None => match backtrack.and_then(|(after, end)| Some((after, skip(end)?))) {
-                    Some(extended) => *backtrack.insert(extended),
-                    None => return false,
-                },
+            if let Some(offset) = match_end {
+                position = Position {
+                    token: token + 1,
+                    offset,
+                };
+                continue;
+            }
+
+            // The token does not match. Let the latest `%` take one more character, and try again.
+            let Some(retry) = &mut after_wildcard else {
+                return false;
             };
+            let Some(next_offset) = self.skip_character(text, retry.offset) else {
+                return false;
+            };
+            retry.offset = next_offset;
+            position = *retry;
+        }
+    }
+
+    /// The offset after the character that starts at `offset`. Returns `None` at the end of the
+    /// text, or if a wildcard cannot match that character.
+    fn skip_character(&self, text: &[u8], offset: usize) -> Option<usize> {
+        match (self.dialect, *text.get(offset)?) {
+            (Dialect::Jms, b'\n') => None,
+            (Dialect::Jms, _) => Some(offset + 1),
+            (Dialect::Sql, _) => {
+                // In UTF-8, up to three bytes of the form 0b10xxxxxx continue a character.
+                let following = text[offset + 1..].iter().take(3);
+                let continuation_len = following.take_while(|byte| **byte >> 6 == 0b10).count();
+                Some(offset + 1 + continuation_len)
+            }
         }
     }
 }

@@ -27,9 +27,10 @@ impl Direct {
         }
     }
 
+    /// Appends the targets that are bound with exactly this routing key.
     pub(super) fn matches(&self, routing_key: &str, out: &mut Vec<Target>) {
         if let Some(targets) = self.keys.get(routing_key) {
-            targets.extend(out);
+            targets.append_to(out);
         }
     }
 }

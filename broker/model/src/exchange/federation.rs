@@ -6,52 +6,70 @@ use crate::types::{Table, Value};
 
 /// The header that lists the brokers through which a message has come, the latest first.
 pub const RECEIVED_FROM: &str = "x-received-from";
+/// The exchange argument with the number of hops after which a message is not forwarded.
 const HOPS_MAX: &str = "x-max-hops";
 
 /// Decides whether a message may go on to a downstream.
 #[derive(Clone, Debug)]
 pub struct HopFilter {
     hops_max: i64,
+    /// The name of the downstream cluster.
     cluster: Option<String>,
+    /// The virtual host in the downstream cluster.
     vhost: Option<String>,
 }
 
 impl HopFilter {
-    /// The filter that the arguments of an `x-federation-upstream` exchange describe.
-    pub fn of(arguments: &Table) -> Self {
+    /// Reads the filter from the arguments of an `x-federation-upstream` exchange.
+    pub fn from_arguments(arguments: &Table) -> Self {
         Self {
             hops_max: arguments.get(HOPS_MAX).and_then(Value::as_i64).unwrap_or(0),
-            cluster: text(arguments, "x-downstream-name").map(str::to_owned),
-            vhost: text(arguments, "x-downstream-vhost").map(str::to_owned),
+            cluster: get_str(arguments, "x-downstream-name").map(str::to_owned),
+            vhost: get_str(arguments, "x-downstream-vhost").map(str::to_owned),
         }
     }
 
-    /// False if the message has made all its hops, or has been at the downstream.
+    /// Whether a message with these headers may go on to the downstream. It may not if it has made
+    /// all its hops or has been there already, or if `work` is over its limit.
     pub fn admits(&self, headers: Option<&Table>, work: &Work) -> bool {
         let Some(hops) = headers.and_then(|headers| headers.get(RECEIVED_FROM)?.as_array()) else {
             return true;
         };
-        let is_downstream = |hop: &Table| {
-            self.cluster.is_some()
-                && text(hop, "cluster-name") == self.cluster.as_deref()
-                && text(hop, "vhost") == self.vhost.as_deref()
-        };
-        i64::try_from(hops.len()).is_ok_and(|len| len < self.hops_max)
-            && work.take(hops.len())
-            && !hops.iter().filter_map(Value::as_table).any(is_downstream)
+
+        let has_hops_left = i64::try_from(hops.len()).is_ok_and(|len| len < self.hops_max);
+        if !has_hops_left {
+            return false;
+        }
+        if !work.charge_steps(hops.len()) {
+            return false;
+        }
+        !hops
+            .iter()
+            .filter_map(Value::as_table)
+            .any(|hop| self.is_downstream(hop))
+    }
+
+    /// Whether an element of [`RECEIVED_FROM`] names the downstream's cluster and virtual host.
+    fn is_downstream(&self, hop: &Table) -> bool {
+        self.cluster.is_some()
+            && get_str(hop, "cluster-name") == self.cluster.as_deref()
+            && get_str(hop, "vhost") == self.vhost.as_deref()
     }
 }
 
-fn text<'a>(table: &'a Table, name: &str) -> Option<&'a str> {
+fn get_str<'a>(table: &'a Table, name: &str) -> Option<&'a str> {
     table.get(name)?.as_str()
 }
 
+/// Checks that the arguments of an `x-federation-upstream` exchange limit the hops.
 pub(super) fn validate_arguments(arguments: &Table) -> Result<(), InvalidArguments> {
-    match arguments.get(HOPS_MAX).map(Value::as_i64) {
-        None => Err(InvalidArguments(format!("Argument {HOPS_MAX} missing"))),
-        Some(None) => Err(InvalidArguments(format!(
+    let Some(hops_max) = arguments.get(HOPS_MAX) else {
+        return Err(InvalidArguments(format!("Argument {HOPS_MAX} missing")));
+    };
+    if hops_max.as_i64().is_none() {
+        return Err(InvalidArguments(format!(
             "Argument {HOPS_MAX} must be of type long"
-        ))),
-        Some(Some(_)) => Ok(()),
+        )));
     }
+    Ok(())
 }

@@ -34,6 +34,7 @@ enum HashOn {
     Property(Property),
 }
 
+/// The properties that `hash-property` can name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Property {
     CorrelationId,
@@ -52,24 +53,28 @@ impl Property {
     }
 }
 
-fn argument<'a>(arguments: &'a Table, name: &str) -> Result<Option<&'a str>, InvalidArguments> {
-    match arguments.get(name) {
-        None => Ok(None),
-        Some(value) => value.as_str().map(Some).ok_or_else(|| {
-            InvalidArguments(format!(
-                "Invalid argument, '{name}' must be a string and is of type {}",
-                value.type_name()
-            ))
-        }),
-    }
+/// The text of the optional argument `name`. Fails if the argument is not a string.
+fn string_argument<'a>(
+    arguments: &'a Table,
+    name: &str,
+) -> Result<Option<&'a str>, InvalidArguments> {
+    let Some(value) = arguments.get(name) else {
+        return Ok(None);
+    };
+    let Some(text) = value.as_str() else {
+        return Err(InvalidArguments(format!(
+            "Invalid argument, '{name}' must be a string and is of type {}",
+            value.type_name()
+        )));
+    };
+    Ok(Some(text))
 }
 
 /// Checks the arguments of a consistent hash exchange.
 pub(super) fn validate_arguments(arguments: &Table) -> Result<(), InvalidArguments> {
-    match (
-        argument(arguments, "hash-header")?,
-        argument(arguments, "hash-property")?,
-    ) {
+    let header = string_argument(arguments, "hash-header")?;
+    let property = string_argument(arguments, "hash-property")?;
+    match (header, property) {
         (Some(_), Some(_)) => Err(InvalidArguments(
             "hash-header and hash-property are mutually exclusive".to_owned(),
         )),
@@ -89,15 +94,19 @@ pub(super) fn validate_binding(routing_key: &str) -> Result<(), InvalidBinding> 
             "The binding key must be an integer: {key}"
         )));
     }
-    match weight(routing_key) {
-        0 if routing_key.starts_with('-') || digits.bytes().all(|byte| byte == b'0') => Err(
-            InvalidBinding("The binding key must be greater than 0".to_owned()),
-        ),
-        0 => Err(InvalidBinding(format!(
-            "The binding key must not be greater than {WEIGHT_MAX}"
-        ))),
-        _ => Ok(()),
+
+    if routing_key.starts_with('-') || digits.bytes().all(|byte| byte == b'0') {
+        return Err(InvalidBinding(
+            "The binding key must be greater than 0".to_owned(),
+        ));
     }
+    // A positive integer is only invalid if it is too large.
+    if weight(routing_key) == 0 {
+        return Err(InvalidBinding(format!(
+            "The binding key must not be greater than {WEIGHT_MAX}"
+        )));
+    }
+    Ok(())
 }
 
 /// The weight in a binding key; 0 if the key is not a valid weight.
@@ -107,6 +116,8 @@ fn weight(routing_key: &str) -> u64 {
 }
 
 impl ConsistentHash {
+    /// Creates a matcher without bindings, which hashes the part of a message that the exchange's
+    /// `arguments` name.
     pub(super) fn new(arguments: &Table) -> Self {
         let text = |name| arguments.get(name).and_then(Value::as_str);
         let property = text("hash-property").and_then(Property::from_name);
@@ -135,58 +146,59 @@ impl ConsistentHash {
             .remove(target, rank, weight(routing_key));
     }
 
-    pub(super) fn matches(&self, arrival: &RoutingInput<'_>, out: &mut Vec<Target>) {
-        let len = self.weighted_targets.total_weight();
-        if len > 0 {
-            let number = jump(self.hash_on.hash(arrival), len);
-            out.extend(self.weighted_targets.by_weight(number).cloned());
+    /// Appends the one target that the message's hash selects, unless there are no bindings.
+    pub(super) fn matches(&self, input: &RoutingInput<'_>, out: &mut Vec<Target>) {
+        let total_weight = self.weighted_targets.total_weight();
+        if total_weight == 0 {
+            return;
+        }
+        let bucket = jump(self.hash_on.hash(input), total_weight);
+        if let Some(target) = self.weighted_targets.by_weight(bucket) {
+            out.push(target.clone());
         }
     }
 }
 
-/// `x-modulus-hash`: the hash of all routing keys modulo the number of targets.
-pub(super) fn by_modulus(targets: &WeightedTargets, arrival: &RoutingInput<'_>) -> Option<Target> {
-    targets
-        .by_modulus(erlang_hash::of_list(arrival.routing_keys).into())
-        .cloned()
+/// Selects the target of an `x-modulus-hash` exchange: by the hash of all routing keys, modulo the
+/// number of targets.
+pub(super) fn by_modulus(targets: &WeightedTargets, input: &RoutingInput<'_>) -> Option<Target> {
+    let hash = erlang_hash::hash_list(input.routing_keys);
+    targets.by_modulus(hash.into()).cloned()
 }
 
 impl HashOn {
-    fn hash(&self, arrival: &RoutingInput<'_>) -> u64 {
-        let text = match self {
+    /// Hashes this part of a message as RabbitMQ does.
+    fn hash(&self, input: &RoutingInput<'_>) -> u64 {
+        match self {
             Self::RoutingKey => {
-                return erlang_hash::of_binary(
-                    arrival.routing_keys.first().unwrap_or(&"").as_bytes(),
-                )
-                .into();
+                let key = input.routing_keys.first().unwrap_or(&"");
+                erlang_hash::hash_binary(key.as_bytes()).into()
             }
             Self::Header(name) => {
-                return hash_of_header(
-                    arrival
-                        .headers
-                        .and_then(|all| all.get(name))
-                        .unwrap_or(&Value::Void),
-                );
+                let value = input.headers.and_then(|headers| headers.get(name));
+                hash_of_header(value.unwrap_or(&Value::Void))
             }
-            Self::Property(property) => {
-                // Decoding cannot fail, because the properties were checked when the message was
-                // published.
-                let properties = Properties::decode(arrival.properties).unwrap_or_default();
-                match property {
-                    Property::CorrelationId => properties.correlation_id.map(|id| id.to_string()),
-                    Property::MessageId => properties.message_id.map(|id| id.to_string()),
-                    Property::Timestamp => properties.timestamp.map(|seconds| seconds.to_string()),
-                }
-            }
-        };
-        text.map_or(erlang_hash::UNDEFINED, |text| {
-            erlang_hash::of_binary(text.as_bytes())
-        })
-        .into()
+            Self::Property(property) => hash_of_property(*property, input).into(),
+        }
     }
 }
 
-/// An integer is its own hash.
+/// Hashes the text of a message's property. An absent one has the hash of `undefined`.
+fn hash_of_property(property: Property, input: &RoutingInput<'_>) -> u32 {
+    // Decoding cannot fail, because the properties were checked when the message was published.
+    let properties = Properties::decode(input.properties).unwrap_or_default();
+    let text = match property {
+        Property::CorrelationId => properties.correlation_id.map(|id| id.to_string()),
+        Property::MessageId => properties.message_id.map(|id| id.to_string()),
+        Property::Timestamp => properties.timestamp.map(|seconds| seconds.to_string()),
+    };
+    match text {
+        Some(text) => erlang_hash::hash_binary(text.as_bytes()),
+        None => erlang_hash::UNDEFINED,
+    }
+}
+
+/// Hashes the value of a header. An integer is its own hash, and so is a timestamp in milliseconds.
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "there are seven types of integers"
@@ -196,28 +208,35 @@ fn hash_of_header(value: &Value) -> u64 {
         Value::Void => erlang_hash::UNDEFINED,
         Value::Bool(false) => erlang_hash::FALSE,
         Value::Bool(true) => erlang_hash::TRUE,
-        Value::LongStr(bytes) | Value::ByteArray(bytes) => erlang_hash::of_binary(bytes),
-        Value::F32(number) => erlang_hash::of_float((*number).into()),
-        Value::F64(number) => erlang_hash::of_float(*number),
+        Value::LongStr(bytes) | Value::ByteArray(bytes) => erlang_hash::hash_binary(bytes),
+        Value::F32(number) => erlang_hash::hash_float((*number).into()),
+        Value::F64(number) => erlang_hash::hash_float(*number),
         Value::Timestamp(seconds) => return seconds.wrapping_mul(1_000),
         other => match other.as_i64() {
             Some(number) => return number.cast_unsigned(),
-            None => erlang_hash::of_binary(term::text(other).as_bytes()),
+            None => erlang_hash::hash_binary(term::text(other).as_bytes()),
         },
     };
     hash.into()
 }
 
-/// Jump consistent hash (Lamping and Veach, 2014): maps a hash evenly to a number below `len`. If
-/// `len` grows, only the necessary share of hashes moves, and all of them to the new numbers. The
-/// loop jumps to the next length at which the result would change, about ln(len) times. A division
-/// rounds alike on all machines.
-fn jump(hash: u64, len: u64) -> u64 {
-    let jumps = erlang_hash::fractions(hash).scan(0_u64, |number, fraction| {
-        *number = (((*number + 1) as f64 / fraction) as u64).max(*number + 1);
-        (*number < len).then_some(*number)
-    });
-    jumps.last().unwrap_or(0)
+/// Jump consistent hash (Lamping and Veach, 2014): maps a hash evenly to a bucket below
+/// `bucket_count`. If the count grows, only the necessary share of hashes moves, and all of them to
+/// the new buckets.
+fn jump(hash: u64, bucket_count: u64) -> u64 {
+    let mut random = erlang_hash::Exs1024s::new(hash);
+    let mut bucket = 0_u64;
+    // Each turn jumps to the next bucket to which the hash would move, about ln(bucket_count)
+    // times.
+    loop {
+        // A floating-point division rounds alike on all machines.
+        let jump_target = ((bucket + 1) as f64 / random.next_fraction()) as u64;
+        let next_bucket = jump_target.max(bucket + 1);
+        if next_bucket >= bucket_count {
+            return bucket;
+        }
+        bucket = next_bucket;
+    }
 }
 
 #[cfg(test)]
@@ -229,7 +248,7 @@ mod tests {
         for len in 1..200 {
             let mut moved = 0;
             for key in 0..500_u64 {
-                let hash = erlang_hash::of_binary(&key.to_le_bytes()).into();
+                let hash = erlang_hash::hash_binary(&key.to_le_bytes()).into();
                 let before = jump(hash, len);
                 let after = jump(hash, len + 1);
                 assert!(before < len);
@@ -271,7 +290,7 @@ mod tests {
             );
         }
         assert_eq!(
-            [&["a"][..], &["a", "b"]].map(erlang_hash::of_list),
+            [&["a"][..], &["a", "b"]].map(erlang_hash::hash_list),
             [53_691_870, 3_094_894]
         );
     }

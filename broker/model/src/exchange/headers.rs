@@ -21,13 +21,24 @@ pub struct Headers {
     rules: OrdMap<Arc<[u8]>, (Arc<Rule>, Targets)>,
 }
 
+/// The condition that a binding's arguments put on a message's headers.
 #[derive(Debug)]
 struct Rule {
-    any: bool,
+    /// Whether one matching argument is enough. Otherwise all must match.
+    matches_any: bool,
     /// The arguments to compare, sorted by name: without `x-match` and those that it ignores.
     fields: Vec<(ShortStr, Value)>,
     /// The number of distinct names in `fields`.
-    names: usize,
+    name_count: usize,
+}
+
+/// The meaning of a binding's `x-match`. The default is that of `all`.
+#[derive(Clone, Copy, Default)]
+struct MatchMode {
+    /// Whether one matching argument is enough.
+    matches_any: bool,
+    /// Whether arguments whose names start with `x-` are compared.
+    compares_x: bool,
 }
 
 /// A message's headers, sorted by name. If a name occurs several times, only the first one counts,
@@ -38,10 +49,11 @@ struct Index<'a> {
     looked_up: std::cell::Cell<usize>,
 }
 
+/// Checks the `x-match` in the arguments of a binding.
 pub(super) fn validate(arguments: &Table) -> Result<(), InvalidBinding> {
     match arguments.get("x-match") {
         None => Ok(()),
-        Some(Value::LongStr(mode)) if mode_of(mode).is_some() => Ok(()),
+        Some(Value::LongStr(mode)) if MatchMode::parse(mode).is_some() => Ok(()),
         Some(mode @ Value::LongStr(_)) => Err(InvalidBinding(format!(
             "Invalid x-match field value {}; expected all, any, all-with-x, or any-with-x",
             term::print(mode)
@@ -54,70 +66,91 @@ pub(super) fn validate(arguments: &Table) -> Result<(), InvalidBinding> {
     }
 }
 
-/// Parses `x-match` into two flags: whether one matching argument is enough, and whether `x-` names
-/// are compared.
-fn mode_of(text: &[u8]) -> Option<(bool, bool)> {
-    match text {
-        b"all" => Some((false, false)),
-        b"any" => Some((true, false)),
-        b"all-with-x" => Some((false, true)),
-        b"any-with-x" => Some((true, true)),
-        _ => None,
+impl MatchMode {
+    /// Parses the value of `x-match`.
+    fn parse(text: &[u8]) -> Option<Self> {
+        match text {
+            b"all" | b"any" | b"all-with-x" | b"any-with-x" => Some(Self {
+                matches_any: text.starts_with(b"any"),
+                compares_x: text.ends_with(b"-with-x"),
+            }),
+            _ => None,
+        }
+    }
+
+    /// Whether the binding argument `name` is compared with the headers.
+    fn compares(self, name: &str) -> bool {
+        name != "x-match" && (self.compares_x || !name.starts_with("x-"))
     }
 }
 
 impl Rule {
     fn new(arguments: &Table) -> Self {
         let mode = match arguments.get("x-match") {
-            Some(Value::LongStr(mode)) => mode_of(mode),
-            _ => None,
+            Some(Value::LongStr(text)) => MatchMode::parse(text).unwrap_or_default(),
+            _ => MatchMode::default(),
         };
-        let (any, with_x) = mode.unwrap_or((false, false));
-        let counts = |name: &str| name != "x-match" && (with_x || !name.starts_with("x-"));
+
         let mut fields: Vec<_> = arguments
             .iter()
-            .filter(|(name, _)| counts(name))
+            .filter(|(name, _)| mode.compares(name))
             .cloned()
             .collect();
-        fields.sort_by(|one, other| one.0.cmp(&other.0));
-        let names = fields.chunk_by(|one, other| one.0 == other.0).count();
-        Self { any, fields, names }
+        fields.sort_by(|(one, _), (other, _)| one.cmp(other));
+        let name_count = fields.chunk_by(|(one, _), (other, _)| one == other).count();
+        Self {
+            matches_any: mode.matches_any,
+            fields,
+            name_count,
+        }
     }
 
     /// Whether the message's headers satisfy this binding. The number of comparisons is limited by
     /// the number of the message's headers, however many arguments the binding has.
     fn matches(&self, headers: &Index<'_>) -> bool {
-        let field_matches = |(name, expected_value): &(ShortStr, Value)| match (
-            headers.get(name),
-            expected_value,
-        ) {
-            (None, _) => false,
-            (Some(_), Value::Void) => true,
-            (Some(value), expected_value) => values_match(value, expected_value),
+        if self.name_count > headers.fields.len() {
+            // Not all arguments can match. To find one that does, search from the shorter side.
+            return self.matches_any
+                && headers
+                    .fields
+                    .iter()
+                    .any(|(name, value)| self.accepts_header(name, value));
+        }
+
+        let is_satisfied = |(name, expected): &(ShortStr, Value)| {
+            headers
+                .get(name)
+                .is_some_and(|value| satisfies(value, expected))
         };
-        if !self.any {
-            return self.names <= headers.fields.len() && self.fields.iter().all(field_matches);
+        if self.matches_any {
+            self.fields.iter().any(is_satisfied)
+        } else {
+            self.fields.iter().all(is_satisfied)
         }
-        if self.names <= headers.fields.len() {
-            return self.fields.iter().any(field_matches);
-        }
-        headers.fields.iter().any(|(name, value)| {
-            let start = self.fields.partition_point(|(own, _)| own < name);
-            let same = self.fields[start..]
-                .iter()
-                .take_while(|(own, _)| own == name);
-            same.into_iter().any(|(_, expected_value)| {
-                matches!(expected_value, Value::Void) || values_match(value, expected_value)
-            })
-        })
     }
+
+    /// Whether this one header satisfies any of the binding's arguments.
+    fn accepts_header(&self, name: &ShortStr, value: &Value) -> bool {
+        let start = self
+            .fields
+            .partition_point(|(field_name, _)| field_name < name);
+        self.fields[start..]
+            .iter()
+            .take_while(|(field_name, _)| field_name == name)
+            .any(|(_, expected)| satisfies(value, expected))
+    }
+}
+
+/// Whether a header's `value` satisfies a binding's argument. A void argument accepts any value.
+fn satisfies(value: &Value, expected: &Value) -> bool {
+    matches!(expected, Value::Void) || values_match(value, expected)
 }
 
 impl<'a> Index<'a> {
     fn new(headers: &'a Table) -> Self {
         let mut fields: Vec<_> = headers.iter().collect();
-        fields.sort_by(|one, other| one.0.cmp(&other.0));
-        fields.dedup_by(|later, first| later.0 == first.0);
+        fields.sort_by(|(one, _), (other, _)| one.cmp(other));
+        fields.dedup_by(|(later, _), (first, _)| later == first);
         Self {
             fields,
             #[cfg(test)]
@@ -125,14 +158,17 @@ impl<'a> Index<'a> {
         }
     }
 
+    /// The value of the header `name`, found by a binary search.
     fn get(&self, name: &ShortStr) -> Option<&'a Value> {
         #[cfg(test)]
         self.looked_up.set(self.looked_up.get() + 1);
-        let at = self
+
+        let position = self
             .fields
-            .binary_search_by(|(own, _)| own.cmp(name))
+            .binary_search_by(|(field_name, _)| field_name.cmp(name))
             .ok()?;
-        Some(&self.fields[at].1)
+        let (_, value) = self.fields[position];
+        Some(value)
     }
 }
 
@@ -156,19 +192,22 @@ impl Headers {
         }
     }
 
+    /// Appends the targets of the bindings that `headers` satisfy. Stops when `work` is over its
+    /// limit.
     pub(super) fn matches(&self, headers: Option<&Table>, work: &Work, out: &mut Vec<Target>) {
-        const NONE: &Table = &Table::new();
+        const NO_HEADERS: &Table = &Table::new();
         if self.rules.is_empty() {
             return;
         }
-        let headers = Index::new(headers.unwrap_or(NONE));
-        work.compare(headers.fields.len());
+
+        let headers = Index::new(headers.unwrap_or(NO_HEADERS));
+        work.charge_comparisons(headers.fields.len());
         for (rule, targets) in self.rules.values() {
-            if !work.compare(rule.fields.len().max(1)) {
+            if !work.charge_comparisons(rule.fields.len().max(1)) {
                 return;
             }
             if rule.matches(&headers) {
-                targets.extend(out);
+                targets.append_to(out);
             }
         }
     }
@@ -178,11 +217,12 @@ impl Headers {
 /// one type, and so are strings and byte arrays. Inside arrays and tables the types must be the
 /// same as well.
 fn values_match(one: &Value, other: &Value) -> bool {
-    match (Number::of(one), Number::of(other)) {
+    match (Number::from_value(one), Number::from_value(other)) {
         (Some(one), Some(other)) => return one == other,
         (None, None) => {}
         _ => return false,
     }
+
     match (one, other) {
         (
             Value::LongStr(one) | Value::ByteArray(one),
@@ -197,14 +237,18 @@ fn values_match(one: &Value, other: &Value) -> bool {
         }
         (Value::Table(one), Value::Table(other)) => {
             one.len() == other.len()
-                && one.iter().zip(other.iter()).all(|(one, other)| {
-                    one.0 == other.0 && types_and_values_match(&one.1, &other.1)
-                })
+                && one
+                    .iter()
+                    .zip(other)
+                    .all(|((name, value), (other_name, other_value))| {
+                        name == other_name && types_and_values_match(value, other_value)
+                    })
         }
         (one, other) => one == other,
     }
 }
 
+/// Whether two elements of arrays or tables match: unlike headers, they must have the same type.
 fn types_and_values_match(one: &Value, other: &Value) -> bool {
     one.tag() == other.tag() && values_match(one, other)
 }
@@ -217,36 +261,24 @@ enum Number {
 }
 
 impl Number {
-    #[expect(
-        clippy::wildcard_enum_match_arm,
-        reason = "every other type is no number"
-    )]
-    fn of(value: &Value) -> Option<Self> {
-        Some(match value {
-            Value::I8(n) => Self::Integer((*n).into()),
-            Value::U8(n) => Self::Integer((*n).into()),
-            Value::I16(n) => Self::Integer((*n).into()),
-            Value::U16(n) => Self::Integer((*n).into()),
-            Value::I32(n) => Self::Integer((*n).into()),
-            Value::U32(n) => Self::Integer((*n).into()),
-            Value::I64(n) => Self::Integer((*n).into()),
-            Value::F32(n) => Self::float((*n).into()),
-            Value::F64(n) => Self::float(*n),
-            _ => return None,
-        })
+    /// The number in a field value of any numeric type but decimal.
+    fn from_value(value: &Value) -> Option<Self> {
+        match *value {
+            Value::F32(number) => Some(Self::from_float(number.into())),
+            Value::F64(number) => Some(Self::from_float(number)),
+            _ => value.as_i64().map(|number| Self::Integer(number.into())),
+        }
     }
 
     /// Converts a float without a fraction to an integer, so that 1.0 matches 1.
-    fn float(n: f64) -> Self {
-        const EXACT: f64 = 9_007_199_254_740_992.0;
-        #[expect(
-            clippy::cast_possible_truncation,
-            reason = "within the range where every integer is a float"
-        )]
-        if n.fract() == 0.0 && n.abs() <= EXACT {
-            Self::Integer(n as i128)
+    fn from_float(number: f64) -> Self {
+        /// Up to 2^53, a float can represent every integer.
+        const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
+
+        if number.fract() == 0.0 && number.abs() <= EXACT_MAX {
+            Self::Integer(number as i128)
         } else {
-            Self::Float(n)
+            Self::Float(number)
         }
     }
 }

@@ -24,16 +24,18 @@ pub struct JmsTopic {
     selectors: OrdMap<Arc<[u8]>, (Arc<Selector>, Targets)>,
 }
 
+/// Checks that the selector in a binding's arguments can be parsed.
 pub(super) fn validate(arguments: &Table) -> Result<(), InvalidBinding> {
-    let selector = match arguments.get(SELECTOR) {
-        Some(Value::LongStr(text)) => Selector::parse(text),
-        Some(other) => Err(term::print(other)),
+    let reason = match arguments.get(SELECTOR) {
         // As in RabbitMQ, a binding without a selector is allowed but never matches.
         None => return Ok(()),
+        Some(Value::LongStr(text)) => match Selector::parse(text) {
+            Ok(_) => return Ok(()),
+            Err(error) => error.to_string(),
+        },
+        Some(other) => term::print(other),
     };
-    selector
-        .map(drop)
-        .map_err(|reason| InvalidBinding(format!("invalid JMS selector: {reason}")))
+    Err(InvalidBinding(format!("invalid JMS selector: {reason}")))
 }
 
 impl JmsTopic {
@@ -42,8 +44,10 @@ impl JmsTopic {
             return;
         };
         if let Some((_, targets)) = self.selectors.get_mut(&**text) {
-            return targets.add(target);
+            targets.add(target);
+            return;
         }
+
         // Selectors are checked when a binding is created. One that only a newer build can parse
         // never matches here.
         if let Ok(selector) = Selector::parse(text) {
@@ -66,15 +70,18 @@ impl JmsTopic {
         }
     }
 
+    /// Appends the targets of the bindings whose selector `headers` fulfil. Stops when `work` is
+    /// over its limit.
     pub(super) fn matches(&self, headers: Option<&Table>, work: &Work, out: &mut Vec<Target>) {
         // Count the worst case: each term of a selector searches all of the message's headers.
-        let search = 1 + headers.map_or(0, Table::len) / HEADERS_PER_COMPARISON;
+        let cost_per_term = 1 + headers.map_or(0, Table::len) / HEADERS_PER_COMPARISON;
         for (text, (selector, targets)) in &self.selectors {
-            if !work.compare(text.len().div_ceil(TERM_LEN) * search) {
+            let terms = text.len().div_ceil(TERM_LEN);
+            if !work.charge_comparisons(terms * cost_per_term) {
                 return;
             }
             if selector.matches(headers, work) {
-                targets.extend(out);
+                targets.append_to(out);
             }
         }
     }

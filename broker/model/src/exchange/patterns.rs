@@ -1,8 +1,8 @@
-//! Matches routing keys with the binding keys of an inbox's filters: `*` is one word, and `#` as
-//! the last word is any number.
+//! Matches routing keys with the binding keys that MQTT topic filters become: `*` is one word, and
+//! `#` as the last word is any number of words.
 //!
-//! A topic exchange's trie takes a kilobyte for each word. A device's filters take only their text
-//! here.
+//! A topic exchange's trie takes a kilobyte for each word, which is too much for the filters of
+//! many devices. Here, a pattern takes only its text, as the key of a sorted map.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,29 +10,31 @@ use std::ops::Bound;
 use crate::name::RoutingKey;
 
 /// Up to this many patterns are compared one by one.
-const FEW: usize = 8;
+const LINEAR_SEARCH_MAX: usize = 8;
 
 /// The cost of a search among the patterns, in the steps of [`Work`](crate::exchange::Work).
 pub const SEARCH_STEPS: usize = 4;
-/// Comparing so much of a pattern is one step.
+/// Comparing this many bytes of a pattern costs one step.
 const BYTES_PER_STEP: usize = 16;
 
 /// Whether the routing key matches the pattern.
 #[inline]
 pub fn matches(pattern: &str, key: &str) -> bool {
-    let mut wanted = pattern.as_bytes().split(|c| *c == b'.');
-    let mut words = key.as_bytes().split(|c| *c == b'.');
+    let mut pattern_words = pattern.as_bytes().split(|byte| *byte == b'.');
+    let mut key_words = key.as_bytes().split(|byte| *byte == b'.');
     loop {
-        match (wanted.next(), words.next()) {
-            (Some(b"#"), _) => return wanted.next().is_none(),
-            (Some(wanted), Some(word)) if wanted == b"*" || wanted == word => {}
-            (wanted, word) => return wanted.is_none() && word.is_none(),
+        match (pattern_words.next(), key_words.next()) {
+            (Some(b"#"), _) => return pattern_words.next().is_none(),
+            (Some(expected), Some(word)) if expected == b"*" || expected == word => {}
+            (None, None) => return true,
+            _ => return false,
         }
     }
 }
 
-/// The words before the first wildcard, with which every matching key begins.
+/// The words of a pattern before its first wildcard. Every matching key begins with them.
 pub fn literal_prefix(pattern: &str) -> &str {
+    // Each word is counted with the dot after it.
     let len: usize = pattern
         .split('.')
         .take_while(|word| !matches!(*word, "*" | "#"))
@@ -41,11 +43,13 @@ pub fn literal_prefix(pattern: &str) -> &str {
     &pattern[..len.saturating_sub(1)]
 }
 
-/// A key's first word, and the others if it has any.
+/// Splits a key into its first word and, if there are more, the text after the first dot.
 #[inline]
 pub fn first_word(key: &str) -> (&str, Option<&str>) {
-    key.split_once('.')
-        .map_or((key, None), |(word, rest)| (word, Some(rest)))
+    match key.split_once('.') {
+        Some((word, later_words)) => (word, Some(later_words)),
+        None => (key, None),
+    }
 }
 
 /// Calls `visit` once for each of the patterns that the routing key matches. Returns the cost in
@@ -56,45 +60,52 @@ pub fn matching<'a, T>(
     key: &str,
     mut visit: impl FnMut(&'a str, &'a T),
 ) -> usize {
-    if patterns.len() <= FEW {
-        let found = patterns.iter().filter(|(pattern, _)| matches(pattern, key));
-        found.for_each(|(pattern, value)| visit(pattern, value));
+    if patterns.len() <= LINEAR_SEARCH_MAX {
+        for (pattern, value) in patterns {
+            if matches(pattern, key) {
+                visit(pattern, value);
+            }
+        }
         return patterns.len();
     }
+
     // A search may follow one path to its end, and take as long as it would to compare all
     // patterns.
     let steps_max = SEARCH_STEPS * 2 * key.len() + patterns.len();
-    let mut search = Search {
+    let mut search = PatternSearch {
         patterns,
         key,
         visit: &mut visit,
         steps: 0,
         steps_max,
     };
-    search.walk(&mut String::with_capacity(key.len() + 2), Some(key));
+    search.search_below(&mut String::with_capacity(key.len() + 2), Some(key));
     search.steps
 }
 
-/// Searches the sorted patterns as a trie.
-struct Search<'a, 'b, T> {
+/// Searches the sorted patterns as if they were a trie: those with a common prefix are adjacent.
+struct PatternSearch<'a, 'b, T> {
     patterns: &'a BTreeMap<RoutingKey, T>,
     key: &'b str,
     visit: &'b mut dyn FnMut(&'a str, &'a T),
     steps: usize,
-    /// From here on, the patterns below a path are compared one by one.
+    /// After this many steps, the patterns with a prefix are compared one by one.
     steps_max: usize,
 }
 
-impl<T> Search<'_, '_, T> {
-    /// `path` is empty or ends with a dot, and `rest` has the key's remaining words.
-    fn walk(&mut self, path: &mut String, rest: Option<&str>) {
+impl<T> PatternSearch<'_, '_, T> {
+    /// Visits the matching patterns that begin with `prefix`, which is empty or ends with a dot.
+    /// `unmatched_words` are the key's words that the prefix has not matched, if any are left.
+    fn search_below(&mut self, prefix: &mut String, unmatched_words: Option<&str>) {
         self.steps += SEARCH_STEPS;
-        let following = self
+        let candidates = self
             .patterns
-            .range::<str, _>((Bound::Included(path.as_str()), Bound::Unbounded));
-        let below = following.take_while(|(pattern, _)| pattern.starts_with(path.as_str()));
-        if self.steps > self.steps_max || below.clone().nth(1).is_none() {
-            for (pattern, value) in below {
+            .range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded))
+            .take_while(|(pattern, _)| pattern.starts_with(prefix.as_str()));
+
+        // Descending further does not pay for a single candidate, or after too many steps.
+        if self.steps > self.steps_max || candidates.clone().nth(1).is_none() {
+            for (pattern, value) in candidates {
                 self.steps += 1 + pattern.len() / BYTES_PER_STEP;
                 if matches(pattern, self.key) {
                     (self.visit)(pattern, value);
@@ -102,24 +113,38 @@ impl<T> Search<'_, '_, T> {
             }
             return;
         }
-        let len = path.len();
-        let (word, rest) = rest.map(first_word).unzip();
-        let literal = word.filter(|word| !matches!(*word, "*" | "#"));
-        for wanted in [Some("#"), word.map(|_| "*"), literal]
-            .into_iter()
-            .flatten()
-        {
-            path.push_str(wanted);
-            if (wanted == "#" || rest == Some(None))
-                && let Some((pattern, value)) = self.patterns.get_key_value(path.as_str())
-            {
-                (self.visit)(pattern, value);
-            }
-            if wanted != "#" {
-                path.push('.');
-                self.walk(path, rest.flatten());
-            }
-            path.truncate(len);
+
+        prefix.push('#');
+        self.visit_if_present(prefix);
+        prefix.pop();
+
+        let Some((word, later_words)) = unmatched_words.map(first_word) else {
+            return;
+        };
+        self.descend(prefix, "*", later_words);
+        if !matches!(word, "*" | "#") {
+            self.descend(prefix, word, later_words);
+        }
+    }
+
+    /// Searches the patterns that continue `prefix` with `pattern_word`, which has matched one word
+    /// of the key. Leaves `prefix` as it was.
+    fn descend(&mut self, prefix: &mut String, pattern_word: &str, later_words: Option<&str>) {
+        let prefix_len = prefix.len();
+        prefix.push_str(pattern_word);
+        if later_words.is_none() {
+            self.visit_if_present(prefix);
+        }
+
+        prefix.push('.');
+        self.search_below(prefix, later_words);
+        prefix.truncate(prefix_len);
+    }
+
+    /// Visits `pattern`, which is known to match, if it is one of the patterns.
+    fn visit_if_present(&mut self, pattern: &str) {
+        if let Some((pattern, value)) = self.patterns.get_key_value(pattern) {
+            (self.visit)(pattern, value);
         }
     }
 }
@@ -149,14 +174,16 @@ mod tests {
     fn deep_patterns_cost_no_more_than_comparing_them() {
         let tail = "a.".repeat(100);
         let start = |bits: u32| {
-            String::from_iter((1..10).map(|at| if bits >> at & 1 == 0 { "a." } else { "*." }))
+            (1..10)
+                .map(|at| if bits >> at & 1 == 0 { "a." } else { "*." })
+                .collect::<String>()
         };
         let patterns = (0..1_024)
             .map(|bits| (format!("{}{tail}{}", start(bits), bits % 2).into(), ()))
             .collect();
         let mut found = 0;
         let steps = matching(&patterns, &format!("{}{tail}0", start(0)), |_, ()| {
-            found += 1
+            found += 1;
         });
         assert_eq!(found, 512);
         assert!(steps < 20 * 1_024, "{steps} steps");
@@ -168,11 +195,13 @@ mod tests {
             patterns in prop::collection::vec("((a|ab|[*]|)[.]){0,3}(a|ab|[*]|#|)", 0..40),
             key in "((a|ab|[*]|#|)[.]){0,3}(a|ab|[*]|#|)",
         ) {
-            let patterns: BTreeMap<RoutingKey, ()> = patterns.into_iter().map(|pattern| (pattern.into(), ())).collect();
+            let patterns: BTreeMap<RoutingKey, ()> =
+                patterns.into_iter().map(|pattern| (pattern.into(), ())).collect();
             let mut found = Vec::new();
             matching(&patterns, &key, |pattern, ()| found.push(pattern));
             found.sort_unstable();
-            let expected: Vec<_> = patterns.keys().map(RoutingKey::as_str).filter(|it| matches(it, &key)).collect();
+            let expected: Vec<_> =
+                patterns.keys().map(RoutingKey::as_str).filter(|it| matches(it, &key)).collect();
             prop_assert!(expected.iter().all(|pattern| key.starts_with(literal_prefix(pattern))));
             prop_assert_eq!(found, expected);
         }

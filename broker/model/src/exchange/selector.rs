@@ -26,83 +26,121 @@ struct Comparison<'a> {
     work: &'a Work,
 }
 
+/// Why a text is not a valid selector. Clients receive the message.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error(transparent)]
+    Syntax(#[from] erlang::SyntaxError),
+    #[error("a tuple begins with the name of an operation")]
+    MissingOperation,
+    #[error("unknown operation '{0}'")]
+    UnknownOperation(String),
+    #[error("'{0}' has other operands")]
+    WrongOperands(String),
+    #[error("'between' has no range")]
+    MissingRange,
+    #[error("'{0}' is no value")]
+    UnknownAtom(String),
+    #[error("a value is expected")]
+    ExpectedConstant,
+    #[error("'like' has no pattern, or its escape is not one character")]
+    InvalidLike,
+    #[error(transparent)]
+    PatternNotUtf8(#[from] std::str::Utf8Error),
+}
+
 impl Selector {
-    /// Parses a selector. The error says what is wrong with it.
-    pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
-        Expression::of(&erlang::parse_selector(text)?).map(Self)
+    /// Parses the text of a selector.
+    pub(super) fn parse(text: &[u8]) -> Result<Self, Error> {
+        let term = erlang::parse_selector(text)?;
+        parse_expression(&term).map(Self)
     }
 
     /// Whether the headers fulfil the condition. Adds the cost of scanning their texts to `work`;
-    /// the result is meaningless once [`Work::is_too_much`].
+    /// the result is meaningless once [`Work::is_over_limit`].
     pub(super) fn matches(&self, headers: Option<&Table>, work: &Work) -> bool {
-        Comparison { headers, work }.truth(&self.0) == Some(true)
+        Comparison { headers, work }.is_true(&self.0)
     }
 }
 
-impl Expression {
-    fn of(term: &Term) -> Result<Self, String> {
-        let boxed = |term: &Term| Self::of(term).map(Box::new);
-        let two = |one: &Term, other: &Term| {
-            Ok::<_, String>(Box::new([Self::of(one)?, Self::of(other)?]))
-        };
-        let not = |expression: Self| Self::Not(Box::new(expression));
-        let parts = match term {
-            Term::Tuple(parts) => parts.as_slice(),
-            constant => return value(constant),
-        };
-        let Some((Term::Atom(name), operands)) = parts.split_first() else {
-            return Err("a tuple begins with the name of an operation".to_owned());
-        };
-        Ok(match (name.as_str(), operands) {
-            ("ident", [Term::Text(name)]) => {
-                Self::Field(String::from_utf8_lossy(name).into_owned())
-            }
-            ("not", [of]) => Self::Not(boxed(of)?),
-            ("is_null", [of]) => Self::IsNull(boxed(of)?),
-            ("not_null", [of]) => not(Self::IsNull(boxed(of)?)),
-            ("+", [of]) => Self::of(of)?,
-            ("-", [of]) => Self::Calculate(
-                Operator::Multiply,
-                Box::new([Self::Constant(Scalar::Float(-1.0)), Self::of(of)?]),
-            ),
-            ("+", [one, other]) => Self::Calculate(Operator::Add, two(one, other)?),
-            ("-", [one, other]) => Self::Calculate(Operator::Subtract, two(one, other)?),
-            ("*", [one, other]) => Self::Calculate(Operator::Multiply, two(one, other)?),
-            ("/", [one, other]) => Self::Calculate(Operator::Divide, two(one, other)?),
-            ("=", [one, other]) => Self::Equal(two(one, other)?),
-            ("<>", [one, other]) => not(Self::Equal(two(one, other)?)),
-            ("and", [one, other]) => Self::And(two(one, other)?),
-            ("or", [one, other]) => Self::Or(two(one, other)?),
-            ("in", [of, Term::List(values)]) => Self::In(boxed(of)?, list(values)?),
-            ("not_in", [of, Term::List(values)]) => not(Self::In(boxed(of)?, list(values)?)),
-            ("like", [of, rest @ ..]) => Self::Like(boxed(of)?, like(rest)?),
-            ("not_like", [of, rest @ ..]) => not(Self::Like(boxed(of)?, like(rest)?)),
-            ("between", [of, range @ ..]) => Self::between(of, range)?,
-            ("not_between", [of, range @ ..]) => not(Self::between(of, range)?),
-            (name, [one, other]) => match ORDERINGS.iter().find(|(sign, _)| *sign == name) {
-                Some((_, holds)) => Self::Ordered(*holds, two(one, other)?),
-                None => return Err(format!("unknown operation '{name}'")),
-            },
-            (name, _) => return Err(format!("'{name}' has other operands")),
-        })
-    }
+/// Converts a term to an expression. The term is a constant, or a tuple with the name of an
+/// operation and its operands.
+fn parse_expression(term: &Term) -> Result<Expression, Error> {
+    use Operator::{Add, Divide, Multiply, Subtract};
 
-    /// Parses `{'between',Value,{'range',From,To}}`. The limits can also appear without the inner
-    /// tuple.
-    fn between(of: &Term, range: &[Term]) -> Result<Self, String> {
-        let range = match range {
-            [Term::Tuple(parts)] => parts.get(1..).unwrap_or_default(),
-            ends => ends,
-        };
-        match range {
-            [from, to] => Ok(Self::Between(Box::new([
-                Self::of(of)?,
-                Self::of(from)?,
-                Self::of(to)?,
-            ]))),
-            _ => Err("'between' has no range".to_owned()),
+    let Term::Tuple(parts) = term else {
+        return parse_constant(term);
+    };
+    let Some((Term::Atom(operation), operands)) = parts.split_first() else {
+        return Err(Error::MissingOperation);
+    };
+
+    Ok(match (operation.as_str(), operands) {
+        ("ident", [Term::Text(name)]) => {
+            Expression::Field(String::from_utf8_lossy(name).into_owned())
         }
-    }
+        ("not", [operand]) => not(parse_expression(operand)?),
+        ("is_null", [operand]) => Expression::IsNull(parse_boxed(operand)?),
+        ("not_null", [operand]) => not(Expression::IsNull(parse_boxed(operand)?)),
+        ("+", [operand]) => parse_expression(operand)?,
+        ("-", [operand]) => {
+            let minus_one = Expression::Constant(Scalar::Float(-1.0));
+            Expression::Calculate(Multiply, Box::new([minus_one, parse_expression(operand)?]))
+        }
+        ("+", [left, right]) => Expression::Calculate(Add, parse_pair(left, right)?),
+        ("-", [left, right]) => Expression::Calculate(Subtract, parse_pair(left, right)?),
+        ("*", [left, right]) => Expression::Calculate(Multiply, parse_pair(left, right)?),
+        ("/", [left, right]) => Expression::Calculate(Divide, parse_pair(left, right)?),
+        ("=", [left, right]) => Expression::Equal(parse_pair(left, right)?),
+        ("<>", [left, right]) => not(Expression::Equal(parse_pair(left, right)?)),
+        ("and", [left, right]) => Expression::And(parse_pair(left, right)?),
+        ("or", [left, right]) => Expression::Or(parse_pair(left, right)?),
+        ("in", [operand, Term::List(values)]) => parse_in(operand, values)?,
+        ("not_in", [operand, Term::List(values)]) => not(parse_in(operand, values)?),
+        ("like", [operand, pattern @ ..]) => parse_like(operand, pattern)?,
+        ("not_like", [operand, pattern @ ..]) => not(parse_like(operand, pattern)?),
+        ("between", [operand, range @ ..]) => parse_between(operand, range)?,
+        ("not_between", [operand, range @ ..]) => not(parse_between(operand, range)?),
+        (name, [left, right]) => match ORDERINGS.iter().find(|(sign, _)| *sign == name) {
+            Some((_, test)) => Expression::Ordered(*test, parse_pair(left, right)?),
+            None => return Err(Error::UnknownOperation(name.to_owned())),
+        },
+        (name, _) => return Err(Error::WrongOperands(name.to_owned())),
+    })
+}
+
+fn not(expression: Expression) -> Expression {
+    Expression::Not(Box::new(expression))
+}
+
+/// Converts the only operand of an operation.
+fn parse_boxed(term: &Term) -> Result<Box<Expression>, Error> {
+    parse_expression(term).map(Box::new)
+}
+
+/// Converts the two operands of an operation.
+fn parse_pair(left: &Term, right: &Term) -> Result<Box<[Expression; 2]>, Error> {
+    Ok(Box::new([
+        parse_expression(left)?,
+        parse_expression(right)?,
+    ]))
+}
+
+/// Converts the operands of `{'between',Value,{'range',From,To}}`. The limits can also appear
+/// without the inner tuple.
+fn parse_between(operand: &Term, range: &[Term]) -> Result<Expression, Error> {
+    let limits = match range {
+        [Term::Tuple(parts)] => parts.get(1..).unwrap_or_default(),
+        limits => limits,
+    };
+    let [low, high] = limits else {
+        return Err(Error::MissingRange);
+    };
+    Ok(Expression::Between(Box::new([
+        parse_expression(operand)?,
+        parse_expression(low)?,
+        parse_expression(high)?,
+    ])))
 }
 
 impl<'a> Evaluation<'a, String> for Comparison<'a> {
@@ -123,50 +161,57 @@ impl<'a> Evaluation<'a, String> for Comparison<'a> {
     }
 
     fn charge(&self, cost: Cost) -> Option<()> {
-        match cost {
+        let may_continue = match cost {
             // The exchange has counted the selector's terms.
-            Cost::Step => Some(()),
-            Cost::Text(len) => self.work.compare(len / BYTES_PER_COMPARISON).then_some(()),
-            Cost::Like => self.work.compare(1).then_some(()),
-        }
+            Cost::Step => true,
+            Cost::Text(len) => self.work.charge_comparisons(len / BYTES_PER_COMPARISON),
+            Cost::Like => self.work.charge_comparisons(1),
+        };
+        may_continue.then_some(())
     }
 }
 
-fn value(term: &Term) -> Result<Expression, String> {
-    let constant = |value| Ok(Expression::Constant(value));
-    match term {
-        Term::Integer(number) => constant(Scalar::Float(*number as f64)),
-        Term::Float(number) => constant(Scalar::Float(*number)),
-        Term::Text(text) => constant(Scalar::Text(text.clone().into())),
-        Term::Atom(name) if name == "true" || name == "false" => {
-            constant(Scalar::Bool(name == "true"))
-        }
-        Term::Atom(name) => Err(format!("'{name}' is no value")),
-        Term::Tuple(_) | Term::List(_) | Term::Call { .. } => Err("a value is expected".to_owned()),
-    }
+/// Converts a number, a text or a boolean. A selector treats all numbers as floats.
+fn parse_constant(term: &Term) -> Result<Expression, Error> {
+    let constant = match term {
+        Term::Integer(number) => Scalar::Float(*number as f64),
+        Term::Float(number) => Scalar::Float(*number),
+        Term::Text(text) => Scalar::Text(text.clone().into()),
+        Term::Atom(name) if name == "true" => Scalar::Bool(true),
+        Term::Atom(name) if name == "false" => Scalar::Bool(false),
+        Term::Atom(name) => return Err(Error::UnknownAtom(name.clone())),
+        Term::Tuple(_) | Term::List(_) | Term::Call { .. } => return Err(Error::ExpectedConstant),
+    };
+    Ok(Expression::Constant(constant))
 }
 
-fn list(terms: &[Term]) -> Result<Vec<Expression>, String> {
-    terms.iter().map(value).collect()
+/// Converts the operands of IN: a value, and the constants that it is compared with.
+fn parse_in(operand: &Term, values: &[Term]) -> Result<Expression, Error> {
+    let operand = parse_boxed(operand)?;
+    let constants = values
+        .iter()
+        .map(parse_constant)
+        .collect::<Result<_, _>>()?;
+    Ok(Expression::In(operand, constants))
 }
 
-/// Parses the operands of LIKE: the pattern and the escape character, or a tuple of both.
-fn like(operands: &[Term]) -> Result<Like, String> {
-    let operands = match operands {
+/// Converts the operands of LIKE: a value, and then the pattern and its escape character, or a
+/// tuple of those two.
+fn parse_like(operand: &Term, pattern: &[Term]) -> Result<Expression, Error> {
+    let operand = parse_boxed(operand)?;
+    let pattern_and_escape = match pattern {
         [Term::Tuple(parts)] => parts.as_slice(),
         parts => parts,
     };
-    let (text, escape) = match operands {
-        [Term::Text(text), Term::Atom(none)] if none == "no_escape" => (text, None),
-        [Term::Text(text), Term::Text(escape)] if escape.len() == 1 => (text, escape.first()),
-        _ => return Err("'like' has no pattern, or its escape is not one character".to_owned()),
+    let (text, escape) = match pattern_and_escape {
+        [Term::Text(text), Term::Atom(atom)] if atom == "no_escape" => (text, None),
+        [Term::Text(text), Term::Text(escape)] if escape.len() == 1 => {
+            (text, Some(char::from(escape[0])))
+        }
+        _ => return Err(Error::InvalidLike),
     };
-    let text = std::str::from_utf8(text).map_err(|error| error.to_string())?;
-    Ok(Like::new(
-        text,
-        escape.copied().map(char::from),
-        Dialect::Jms,
-    ))
+    let like = Like::new(str::from_utf8(text)?, escape, Dialect::Jms);
+    Ok(Expression::Like(operand, like))
 }
 
 #[cfg(test)]

@@ -8,17 +8,19 @@ use super::Target;
 
 /// The most targets that are stored in an array. Larger sets are stored in a tree, so that a change
 /// does not copy everything.
-const FEW: usize = 16;
+const ARRAY_LEN_MAX: usize = 16;
 
 /// A set of binding targets. Most sets have one target or a few, and are stored in an array of
 /// exactly that size. Clones share their data.
 #[derive(Clone, Debug, Default)]
 pub struct Targets(Inner);
 
+/// The two representations of a set of targets.
 #[derive(Clone, Debug)]
 enum Inner {
     /// A small set: each target with its number of bindings, sorted by target.
     Few(Arc<[(Target, u32)]>),
+    /// A large set: the number of bindings by target.
     Many(OrdMap<Target, u32>),
 }
 
@@ -29,6 +31,7 @@ impl Default for Inner {
 }
 
 impl Targets {
+    /// Whether the set has no targets.
     pub fn is_empty(&self) -> bool {
         match &self.0 {
             Inner::Few(few) => few.is_empty(),
@@ -40,15 +43,19 @@ impl Targets {
     pub fn add(&mut self, target: &Target) {
         match &mut self.0 {
             Inner::Few(few) => {
-                let mut all = few.to_vec();
-                match all.binary_search_by(|(own, _)| own.cmp(target)) {
-                    Ok(at) => all[at].1 += 1,
-                    Err(at) => all.insert(at, (target.clone(), 1)),
+                let mut entries = few.to_vec();
+                match entries.binary_search_by(|(existing, _)| existing.cmp(target)) {
+                    Ok(index) => {
+                        let (_, bindings) = &mut entries[index];
+                        *bindings += 1;
+                    }
+                    Err(index) => entries.insert(index, (target.clone(), 1)),
                 }
-                self.0 = if all.len() > FEW {
-                    Inner::Many(all.into_iter().collect())
+
+                self.0 = if entries.len() > ARRAY_LEN_MAX {
+                    Inner::Many(entries.into_iter().collect())
                 } else {
-                    Inner::Few(all.into())
+                    Inner::Few(entries.into())
                 };
             }
             Inner::Many(many) => *many.entry(target.clone()).or_insert(0) += 1,
@@ -59,38 +66,42 @@ impl Targets {
     pub fn remove(&mut self, target: &Target) {
         match &mut self.0 {
             Inner::Few(few) => {
-                let Ok(at) = few.binary_search_by(|(own, _)| own.cmp(target)) else {
+                let Ok(index) = few.binary_search_by(|(existing, _)| existing.cmp(target)) else {
                     return;
                 };
-                let mut all = few.to_vec();
-                if all[at].1 > 1 {
-                    all[at].1 -= 1;
+                let mut entries = few.to_vec();
+                let (_, bindings) = &mut entries[index];
+                if *bindings > 1 {
+                    *bindings -= 1;
                 } else {
-                    all.remove(at);
+                    entries.remove(index);
                 }
-                self.0 = Inner::Few(all.into());
+                self.0 = Inner::Few(entries.into());
             }
-            Inner::Many(many) => match many.get_mut(target) {
-                Some(count) if *count > 1 => *count -= 1,
-                Some(_) => {
-                    many.remove(target);
-                    // Go back to an array only at half of `FEW`, so that small changes do not
-                    // convert the set back and forth.
-                    if many.len() <= FEW / 2 {
-                        self.0 = Inner::Few(
-                            many.iter()
-                                .map(|(own, count)| (own.clone(), *count))
-                                .collect(),
-                        );
-                    }
+            Inner::Many(many) => {
+                let Some(bindings) = many.get_mut(target) else {
+                    return;
+                };
+                if *bindings > 1 {
+                    *bindings -= 1;
+                    return;
                 }
-                None => {}
-            },
+
+                many.remove(target);
+                // Go back to an array only at half of its limit, so that small changes do not
+                // convert the set back and forth.
+                if many.len() <= ARRAY_LEN_MAX / 2 {
+                    let entries = many
+                        .iter()
+                        .map(|(target, bindings)| (target.clone(), *bindings));
+                    self.0 = Inner::Few(entries.collect());
+                }
+            }
         }
     }
 
-    /// Appends every target once.
-    pub fn extend(&self, out: &mut Vec<Target>) {
+    /// Appends every target to `out` once, however many bindings lead to it.
+    pub fn append_to(&self, out: &mut Vec<Target>) {
         match &self.0 {
             Inner::Few(few) => out.extend(few.iter().map(|(target, _)| target.clone())),
             Inner::Many(many) => out.extend(many.keys().cloned()),

@@ -445,7 +445,11 @@ fn an_expensive_search_is_stopped() {
         let arrival = RoutingInput::by_key(keys);
         let mut out = Vec::new();
         matcher.matches(&arrival, &mut out);
-        (arrival.work.is_too_much(), arrival.work.steps(), out.len())
+        (
+            arrival.work.is_over_limit(),
+            arrival.work.steps(),
+            out.len(),
+        )
     };
     let (is_too_much, steps, _) = work(&[&vec!["a"; 128].join(".")]);
     assert!(is_too_much && steps < 110_000, "{steps}");

@@ -29,13 +29,16 @@ pub struct Topic {
     root: Arc<Node>,
 }
 
+/// A node of the trie. The path from the root to it spells the beginning of one or more patterns.
 #[derive(Clone, Debug, Default)]
 struct Node {
     /// Children for literal words. The hash function has a random key for each process, so that
     /// clients cannot choose words that collide. The map is never iterated, so its order does not
     /// matter.
     words: HashMap<RoutingKey, Arc<Node>>,
+    /// The child for the wildcard `*`.
     star: Option<Arc<Node>>,
+    /// The child for the wildcard `#`.
     hash: Option<Arc<Node>>,
     /// The targets of the patterns that end at this node.
     targets: Targets,
@@ -44,12 +47,14 @@ struct Node {
 /// Splits a routing key or a pattern into words.
 fn words(key: &str) -> impl Iterator<Item = &str> {
     let mut words = key.split('.');
+    // Splitting the empty key gives one empty word, but that key has no words.
     if key.is_empty() {
         words.next();
     }
     words
 }
 
+/// Checks that a binding's pattern has no more `#` wildcards than are allowed.
 pub(super) fn validate(pattern: &str) -> Result<(), InvalidBinding> {
     let hashes = words(pattern).filter(|word| *word == "#").count();
     if hashes > HASHES_MAX {
@@ -79,20 +84,22 @@ impl Topic {
         Arc::make_mut(&mut self.root).unbind(&mut words(pattern), target);
     }
 
+    /// Appends the targets of all patterns that match the routing key `key`.
     pub(super) fn matches(&self, key: &str, work: &Work, out: &mut Vec<Target>) {
         // This allocation is bounded, because a key of 255 bytes has at most 256 words.
         let words: Vec<&str> = words(key).collect();
-        let mut walk = Walk {
+        let mut search = TrieSearch {
             words: &words,
             work,
             out,
-            second: BTreeMap::new(),
+            searched_from: BTreeMap::new(),
         };
-        walk.node(&self.root, 0, 0);
+        search.visit(&self.root, 0, 0);
     }
 }
 
 impl Node {
+    /// Whether no pattern ends at this node or passes through it.
     fn is_empty(&self) -> bool {
         self.targets.is_empty()
             && self.words.is_empty()
@@ -100,19 +107,19 @@ impl Node {
             && self.hash.is_none()
     }
 
-    /// Removes the pattern whose remaining words are `rest`, and all nodes that are no longer
-    /// needed.
-    fn unbind<'a>(&mut self, rest: &mut impl Iterator<Item = &'a str>, target: &Target) {
-        match rest.next() {
+    /// Removes the binding whose pattern continues from this node with `words`, and all nodes that
+    /// are no longer needed.
+    fn unbind<'a>(&mut self, words: &mut impl Iterator<Item = &'a str>, target: &Target) {
+        match words.next() {
             None => self.targets.remove(target),
-            Some("*") => Self::unbind_child(&mut self.star, rest, target),
-            Some("#") => Self::unbind_child(&mut self.hash, rest, target),
+            Some("*") => Self::unbind_child(&mut self.star, words, target),
+            Some("#") => Self::unbind_child(&mut self.hash, words, target),
             Some(word) => {
                 let Some(child) = self.words.get_mut(word) else {
                     return;
                 };
                 let child = Arc::make_mut(child);
-                child.unbind(rest, target);
+                child.unbind(words, target);
                 if child.is_empty() {
                     self.words.remove(word);
                 }
@@ -120,22 +127,24 @@ impl Node {
         }
     }
 
+    /// Removes a binding below a wildcard's `child`, and the child itself if it becomes empty.
     fn unbind_child<'a>(
         child: &mut Option<Arc<Self>>,
-        rest: &mut impl Iterator<Item = &'a str>,
+        words: &mut impl Iterator<Item = &'a str>,
         target: &Target,
     ) {
         let Some(node) = child else { return };
         let node = Arc::make_mut(node);
-        node.unbind(rest, target);
+        node.unbind(words, target);
         if node.is_empty() {
             *child = None;
         }
     }
 }
 
-/// The search for one routing key.
-struct Walk<'a> {
+/// The search of the trie for the patterns that match one routing key.
+struct TrieSearch<'a> {
+    /// The words of the routing key.
     words: &'a [&'a str],
     /// The message's routing cost, to which each visited trie node is added.
     work: &'a Work,
@@ -144,40 +153,43 @@ struct Walk<'a> {
     /// the earliest word of the key from which that node was searched. Every way to match the first
     /// `#` leads to this node again, but only the words that were not searched yet can give new
     /// matches.
-    second: BTreeMap<usize, usize>,
+    searched_from: BTreeMap<usize, usize>,
 }
 
-impl Walk<'_> {
-    /// Searches from `node` with the words from `at` on. `hashes` is the number of `#` on the path
-    /// to this node.
-    fn node(&mut self, node: &Node, at: usize, hashes: usize) {
-        if !self.work.take(1) {
+impl TrieSearch<'_> {
+    /// Searches below `node` for the key's words from `next_word` on. `hashes` is the number of `#`
+    /// on the path to this node.
+    fn visit(&mut self, node: &Node, next_word: usize, hashes: usize) {
+        if !self.work.charge_steps(1) {
             return;
         }
-        match self.words.get(at) {
-            None => node.targets.extend(self.out),
+
+        match self.words.get(next_word) {
+            None => node.targets.append_to(self.out),
             Some(word) => {
                 if let Some(child) = node.words.get(*word) {
-                    self.node(child, at + 1, hashes);
+                    self.visit(child, next_word + 1, hashes);
                 }
                 if let Some(star) = &node.star {
-                    self.node(star, at + 1, hashes);
+                    self.visit(star, next_word + 1, hashes);
                 }
             }
         }
-        if let Some(hash) = &node.hash {
-            let end = self.words.len() + 1;
-            let end = if hashes == 0 {
-                end
-            } else {
-                let walked = self.second.entry(Arc::as_ptr(hash).addr()).or_insert(end);
-                let end = *walked;
-                *walked = at.min(end);
-                end
-            };
-            for at in at..end {
-                self.node(hash, at, hashes + 1);
-            }
+
+        let Some(hash) = &node.hash else {
+            return;
+        };
+        // `#` matches any number of words, so the pattern may resume at any later word or at the
+        // end of the key.
+        let mut end = self.words.len() + 1;
+        if hashes > 0 {
+            let address = Arc::as_ptr(hash).addr();
+            let searched_from = self.searched_from.entry(address).or_insert(end);
+            end = *searched_from;
+            *searched_from = next_word.min(end);
+        }
+        for resume_at in next_word..end {
+            self.visit(hash, resume_at, hashes + 1);
         }
     }
 }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use super::Target;
 
-/// A binding's position among those of its exchange: see
-/// [`Binding::rank`](crate::metadata::Binding::rank).
+/// A binding's position among those of its exchange. The metadata derive it from the binding, so it
+/// is the same on every node. Ranks are ordered by a number, and then by an optional name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank(pub u64, pub Option<Arc<str>>);
 
@@ -22,56 +22,85 @@ pub struct WeightedTargets {
     targets: Arc<[WeightedTarget]>,
 }
 
+/// A target with its bindings and the end of its range.
 #[derive(Clone, Debug)]
 struct WeightedTarget {
     target: Target,
-    /// The rank and the weight of each binding, ascending. Not empty.
-    bindings: Arc<[(Rank, u64)]>,
+    /// The bindings to the target, ascending. Not empty.
+    bindings: Arc<[WeightedBinding]>,
     /// The sum of the weights up to and including this target's. The target is selected for numbers
     /// from the previous target's sum up to this one, exclusive.
     end: u64,
 }
 
+/// One binding to a target. Bindings are ordered by their rank first.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct WeightedBinding {
+    rank: Rank,
+    weight: u64,
+}
+
+impl WeightedTarget {
+    /// The key by which targets are sorted: the rank of the first binding, then the target.
+    fn sort_key(&self) -> (&Rank, &Target) {
+        (&self.bindings[0].rank, &self.target)
+    }
+}
+
 impl WeightedTargets {
     /// Adds a binding to `target`.
     pub(super) fn add(&mut self, target: &Target, rank: Rank, weight: u64) {
-        self.change(target, |bindings| bindings.push((rank, weight)));
+        let mut bindings = self.bindings_to(target);
+        bindings.push(WeightedBinding { rank, weight });
+        bindings.sort_unstable();
+        self.set_bindings(target, bindings);
     }
 
     /// Removes a binding that was added with [`WeightedTargets::add`].
     pub(super) fn remove(&mut self, target: &Target, rank: Rank, weight: u64) {
-        let removed = (rank, weight);
-        self.change(target, |bindings| {
-            _ = bindings
-                .extract_if(.., |binding| *binding == removed)
-                .next()
-        });
+        let mut bindings = self.bindings_to(target);
+        if let Ok(index) = bindings.binary_search(&WeightedBinding { rank, weight }) {
+            bindings.remove(index);
+        }
+        self.set_bindings(target, bindings);
     }
 
-    fn change(&mut self, target: &Target, change: impl FnOnce(&mut Vec<(Rank, u64)>)) {
-        let mut targets = self.targets.to_vec();
-        let known = targets
-            .extract_if(.., |weighted| weighted.target == *target)
-            .next();
-        let mut bindings = known.map_or_else(Vec::new, |known| known.bindings.to_vec());
-        change(&mut bindings);
-        bindings.sort_unstable();
-        if let Some((rank, _)) = bindings.first() {
-            let at = targets
-                .partition_point(|other| (&other.bindings[0].0, &other.target) < (rank, target));
-            targets.insert(
-                at,
-                WeightedTarget {
-                    target: target.clone(),
-                    bindings: bindings.into(),
-                    end: 0,
-                },
-            );
+    /// Copies the bindings to `target`, ascending.
+    fn bindings_to(&self, target: &Target) -> Vec<WeightedBinding> {
+        match self
+            .targets
+            .iter()
+            .find(|weighted| weighted.target == *target)
+        {
+            Some(weighted) => weighted.bindings.to_vec(),
+            None => Vec::new(),
         }
-        let mut end = 0;
+    }
+
+    /// Replaces the bindings to `target`, and recomputes all ranges. A target without bindings is
+    /// removed.
+    fn set_bindings(&mut self, target: &Target, bindings: Vec<WeightedBinding>) {
+        assert!(
+            bindings.is_sorted(),
+            "a target's first binding decides its position and weight"
+        );
+
+        let mut targets = self.targets.to_vec();
+        targets.retain(|weighted| weighted.target != *target);
+        if !bindings.is_empty() {
+            let updated = WeightedTarget {
+                target: target.clone(),
+                bindings: bindings.into(),
+                end: 0,
+            };
+            let index = targets.partition_point(|other| other.sort_key() < updated.sort_key());
+            targets.insert(index, updated);
+        }
+
+        let mut total_weight = 0_u64;
         for weighted in &mut targets {
-            end = weighted.bindings[0].1.saturating_add(end);
-            weighted.end = end;
+            total_weight = total_weight.saturating_add(weighted.bindings[0].weight);
+            weighted.end = total_weight;
         }
         self.targets = targets.into();
     }
@@ -84,14 +113,15 @@ impl WeightedTargets {
     /// The target whose range contains this number; `None` if it is not below the sum of the
     /// weights.
     pub(super) fn by_weight(&self, number: u64) -> Option<&Target> {
-        let at = self
+        let index = self
             .targets
             .partition_point(|weighted| weighted.end <= number);
-        self.targets.get(at).map(|weighted| &weighted.target)
+        self.targets.get(index).map(|weighted| &weighted.target)
     }
 
     /// The target at this position modulo the number of targets, regardless of weights.
     pub(super) fn by_modulus(&self, number: u64) -> Option<&Target> {
-        Some(&self.targets[number.checked_rem(self.targets.len() as u64)? as usize].target)
+        let index = number.checked_rem(self.targets.len() as u64)?;
+        Some(&self.targets[index as usize].target)
     }
 }

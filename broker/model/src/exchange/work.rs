@@ -31,30 +31,26 @@ pub struct Work {
 }
 
 impl Work {
-    /// Counts routing steps. Returns false if the work limit is exceeded and routing must stop.
-    pub fn take(&self, steps: usize) -> bool {
-        self.add(&self.steps, steps)
+    /// Counts routing steps. Returns whether routing may continue.
+    pub fn charge_steps(&self, steps: usize) -> bool {
+        self.charge(&self.steps, steps)
     }
 
-    /// Counts header comparisons. Returns false if the work limit is exceeded and routing must
-    /// stop.
-    pub fn compare(&self, comparisons: usize) -> bool {
-        self.add(&self.comparisons, comparisons)
+    /// Counts header comparisons. Returns whether routing may continue.
+    pub fn charge_comparisons(&self, comparisons: usize) -> bool {
+        self.charge(&self.comparisons, comparisons)
     }
 
-    fn add(&self, counter: &Cell<u32>, count: usize) -> bool {
-        counter.set(
-            counter
-                .get()
-                .saturating_add(u32::try_from(count).unwrap_or(u32::MAX)),
-        );
-        !self.is_too_much()
+    /// Counts the steps that copying this many targets takes. Returns whether routing may continue.
+    pub fn charge_copies(&self, targets: usize) -> bool {
+        self.charge_steps(targets / TARGETS_PER_STEP)
     }
 
-    /// Counts the cost of copying targets. Returns false if the work limit is exceeded and routing
-    /// must stop.
-    pub fn copy(&self, targets: usize) -> bool {
-        self.take(targets / TARGETS_PER_STEP)
+    /// Adds `amount` to one of the counters. Returns whether both are still within their limits.
+    fn charge(&self, counter: &Cell<u32>, amount: usize) -> bool {
+        let amount = u32::try_from(amount).unwrap_or(u32::MAX);
+        counter.set(counter.get().saturating_add(amount));
+        !self.is_over_limit()
     }
 
     /// The cost of routing this message so far: search steps plus header and selector comparisons.
@@ -65,7 +61,7 @@ impl Work {
 
     /// Whether routing exceeded its limit on steps or comparisons, so that not all targets were
     /// found.
-    pub fn is_too_much(&self) -> bool {
+    pub fn is_over_limit(&self) -> bool {
         self.steps.get() > STEPS_MAX || self.comparisons.get() > COMPARISONS_MAX
     }
 }

@@ -12,12 +12,15 @@ use super::interceptors::{ROUTED_BY, TIMESTAMP};
 use crate::amqp10::convert::add_modified;
 use crate::types::{Table, Value};
 
+/// The header that lists a message's deaths: the times it was dead-lettered.
 const DEATHS: &str = "x-death";
+/// The headers with the exchange, the queue and the reason of a message's first death.
 const FIRST_DEATH: [&str; 3] = [
     "x-first-death-exchange",
     "x-first-death-queue",
     "x-first-death-reason",
 ];
+/// The headers with the exchange, the queue and the reason of a message's latest death.
 const LAST_DEATH: [&str; 3] = [
     "x-last-death-exchange",
     "x-last-death-queue",
@@ -27,14 +30,19 @@ const LAST_DEATH: [&str; 3] = [
 /// What a queue adds to one delivery.
 #[derive(Clone, Copy, Debug)]
 pub enum DeliveryAnnotation {
-    /// How often a quorum queue has delivered the message before, and how many of those deliveries
-    /// have failed.
-    Counts { acquired: u32, failed: u32 },
+    /// A quorum queue's counts of the message's earlier deliveries.
+    Counts {
+        /// How often the queue has delivered the message before.
+        acquired: u32,
+        /// How many of the earlier deliveries have failed.
+        failed: u32,
+    },
     /// The message's offset in a stream.
     Offset(u64),
 }
 
 impl DeliveryAnnotation {
+    /// Writes the annotation into `headers`, replacing the publisher's values.
     pub(super) fn write_headers(self, headers: &mut Table) {
         match self {
             Self::Counts { acquired, failed } => {
@@ -45,8 +53,8 @@ impl DeliveryAnnotation {
                 }
             }
             Self::Offset(offset) => {
-                headers.remove("x-stream-offset");
-                headers.insert("x-stream-offset", i64::try_from(offset).unwrap_or(i64::MAX));
+                let offset = i64::try_from(offset).unwrap_or(i64::MAX);
+                replace_header(headers, "x-stream-offset", offset.into());
             }
         }
     }
@@ -55,21 +63,15 @@ impl DeliveryAnnotation {
 /// Writes the annotations into `headers`. The delay becomes negative, so that no exchange delays
 /// the message again.
 pub fn write_headers(annotations: &Annotations, headers: &mut Table) {
-    let received = annotations
-        .received_ms
-        .map(|received_ms| received_ms.cast_signed().into());
-    for (name, value, overwrites) in [
-        (TIMESTAMP, received, annotations.overwrites_timestamp),
-        (
-            ROUTED_BY,
-            annotations.routed_by.as_deref().map(text),
-            annotations.overwrites_routed_by,
-        ),
-    ] {
-        if let Some(value) = value.filter(|_| overwrites || !headers.contains(name)) {
-            headers.remove(name);
-            headers.insert(name, value);
-        }
+    if let Some(received_ms) = annotations.received_ms
+        && (annotations.overwrites_timestamp || !headers.contains(TIMESTAMP))
+    {
+        replace_header(headers, TIMESTAMP, received_ms.cast_signed().into());
+    }
+    if let Some(node) = &annotations.routed_by
+        && (annotations.overwrites_routed_by || !headers.contains(ROUTED_BY))
+    {
+        replace_header(headers, ROUTED_BY, long_str(node));
     }
     if !annotations.modified.is_empty() {
         add_modified(&annotations.modified, headers);
@@ -77,19 +79,20 @@ pub fn write_headers(annotations: &Annotations, headers: &mut Table) {
     if let Some(delayed_ms) = annotations.delayed_ms {
         headers.insert(DELAY, delayed_ms.saturating_neg());
     }
-    let deaths = &annotations.deaths;
-    let Some(summary) = first_and_last_death(deaths) else {
-        return;
-    };
-    headers.remove(DEATHS);
-    headers.insert(
-        DEATHS,
-        Value::Array(deaths.iter().map(death_table).collect()),
-    );
-    for (name, value) in summary {
-        headers.remove(name);
-        headers.insert(name, text(value));
+
+    if let Some(summary) = first_and_last_death(&annotations.deaths) {
+        let deaths = annotations.deaths.iter().map(death_to_table).collect();
+        replace_header(headers, DEATHS, Value::Array(deaths));
+        for (name, text) in summary {
+            replace_header(headers, name, long_str(text));
+        }
     }
+}
+
+/// Removes all headers called `name`, since a publisher may have sent several, and appends one.
+fn replace_header(headers: &mut Table, name: &'static str, value: Value) {
+    headers.remove(name);
+    headers.insert(name, value);
 }
 
 /// The names and values of the annotations about the first and the last death; `None` without
@@ -97,28 +100,29 @@ pub fn write_headers(annotations: &Annotations, headers: &mut Table) {
 pub(crate) fn first_and_last_death(
     deaths: &[Death],
 ) -> Option<impl Iterator<Item = (&'static str, &str)>> {
+    // The latest death stands first in the list.
     let last = deaths.first()?;
     let first = deaths.iter().find(|death| death.is_first).unwrap_or(last);
-    let first = FIRST_DEATH
-        .into_iter()
-        .zip([&*first.exchange, &first.queue, &first.reason]);
-    let last = LAST_DEATH
-        .into_iter()
-        .zip([&*last.last_exchange, &last.queue, &last.reason]);
-    Some(first.chain(last))
+
+    let first_values = [&*first.exchange, &first.queue, &first.reason];
+    let last_values = [&*last.last_exchange, &last.queue, &last.reason];
+    let first_headers = FIRST_DEATH.into_iter().zip(first_values);
+    let last_headers = LAST_DEATH.into_iter().zip(last_values);
+    Some(first_headers.chain(last_headers))
 }
 
-fn death_table(death: &Death) -> Value {
+/// Converts a death to an element of the header `x-death`.
+fn death_to_table(death: &Death) -> Value {
     let mut table = Table::new();
     if let Some(expiration) = &death.expiration {
-        table.insert("original-expiration", text(expiration));
+        table.insert("original-expiration", long_str(expiration));
     }
     table.insert("count", death.count);
-    table.insert("reason", text(&death.reason));
-    table.insert("queue", text(&death.queue));
+    table.insert("reason", long_str(&death.reason));
+    table.insert("queue", long_str(&death.queue));
     table.insert("time", Value::Timestamp(death.time_ms / 1_000));
-    table.insert("exchange", text(&death.exchange));
-    let keys = death.routing_keys.iter().map(|key| text(key)).collect();
+    table.insert("exchange", long_str(&death.exchange));
+    let keys = death.routing_keys.iter().map(|key| long_str(key)).collect();
     table.insert("routing-keys", Value::Array(keys));
     Value::Table(table)
 }
@@ -126,48 +130,60 @@ fn death_table(death: &Death) -> Value {
 /// The deaths in the headers of a dead letter that a client has published again. Skips malformed
 /// entries.
 pub fn deaths_in(headers: &Table) -> Vec<Death> {
-    let field = |table: &Table, name| table.get(name)?.as_str().map(str::to_owned);
-    let [_, first_queue, first_reason] = FIRST_DEATH.map(|name| field(headers, name));
-    let death = |table: &Table| {
-        let queue = field(table, "queue");
-        let reason = field(table, "reason");
-        let keys = table
-            .get("routing-keys")
-            .and_then(Value::as_array)
-            .unwrap_or_default();
-        let time_ms = match table.get("time") {
-            Some(Value::Timestamp(seconds)) => seconds.saturating_mul(1_000),
-            other => other?.as_i64()?.unsigned_abs().saturating_mul(1_000),
+    let [_, first_queue, first_reason] = FIRST_DEATH.map(|name| get_str(headers, name));
+
+    let mut deaths = Vec::new();
+    for element in get_array(headers, DEATHS) {
+        let Some(mut death) = element.as_table().and_then(death_from_table) else {
+            continue;
         };
-        Some(Death {
-            is_first: queue == first_queue && reason == first_reason,
-            queue: queue?,
-            reason: reason?,
-            count: table.get("count")?.as_i64()?,
-            time_ms,
-            exchange: field(table, "exchange")?,
-            routing_keys: keys
-                .iter()
-                .filter_map(Value::as_str)
-                .map(str::to_owned)
-                .collect(),
-            expiration: field(table, "original-expiration"),
-            last_time_ms: time_ms,
-            last_exchange: field(table, "exchange")?,
-            is_replayed: false,
-        })
-    };
-    let tables = headers
-        .get(DEATHS)
-        .and_then(Value::as_array)
-        .unwrap_or_default();
-    tables
-        .iter()
-        .filter_map(Value::as_table)
-        .filter_map(death)
-        .collect()
+        death.is_first = first_queue == Some(&death.queue) && first_reason == Some(&death.reason);
+        deaths.push(death);
+    }
+    deaths
 }
 
-fn text(text: &str) -> Value {
+/// Reads an element of the header `x-death`, which does not say whether it is the first death.
+/// Returns `None` if a required field is missing or has the wrong type.
+fn death_from_table(table: &Table) -> Option<Death> {
+    let seconds = match table.get("time")? {
+        Value::Timestamp(seconds) => *seconds,
+        other => other.as_i64()?.unsigned_abs(),
+    };
+    let time_ms = seconds.saturating_mul(1_000);
+    let exchange = get_str(table, "exchange")?;
+    let routing_keys = get_array(table, "routing-keys")
+        .iter()
+        .filter_map(Value::as_str);
+
+    Some(Death {
+        is_first: false,
+        queue: get_str(table, "queue")?.to_owned(),
+        reason: get_str(table, "reason")?.to_owned(),
+        count: table.get("count")?.as_i64()?,
+        time_ms,
+        exchange: exchange.to_owned(),
+        routing_keys: routing_keys.map(str::to_owned).collect(),
+        expiration: get_str(table, "original-expiration").map(str::to_owned),
+        last_time_ms: time_ms,
+        last_exchange: exchange.to_owned(),
+        is_replayed: false,
+    })
+}
+
+fn get_str<'a>(table: &'a Table, name: &str) -> Option<&'a str> {
+    table.get(name)?.as_str()
+}
+
+/// The elements of the array `name`; none if the field is missing or has another type.
+fn get_array<'a>(table: &'a Table, name: &str) -> &'a [Value] {
+    table
+        .get(name)
+        .and_then(Value::as_array)
+        .unwrap_or_default()
+}
+
+/// Copies `text` into a field value.
+fn long_str(text: &str) -> Value {
     Value::LongStr(Bytes::copy_from_slice(text.as_bytes()))
 }

@@ -10,48 +10,65 @@ use super::annotations::DeliveryAnnotation;
 use crate::queue_type::Kind;
 use crate::types::Properties;
 
-/// What a queue says about one delivery.
+/// What a queue reports about one attempt to deliver a message.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Attempt {
+    /// Whether the message may have been delivered before.
     pub is_redelivered: bool,
     /// The number of failed deliveries, in this queue and earlier ones.
     pub failed: u32,
+    /// The delivery counts of a quorum queue, or the offset in a stream.
     pub annotation: Option<DeliveryAnnotation>,
 }
 
 /// A stored message with its annotations, and with those that its queue's type adds: delivery
 /// counts for quorum queues, the offset for streams.
 pub struct Content<'a> {
+    /// The name of the exchange to which the message was published.
     pub exchange: &'a [u8],
+    /// The routing key with which the message was published.
     pub routing_key: &'a [u8],
+    /// The publish payload that `message` was read from.
     pub(crate) payload: &'a Bytes,
     pub(crate) message: Message<'a>,
+    /// The state of this delivery.
     pub attempt: Attempt,
 }
 
 impl<'a> Content<'a> {
-    /// Decodes a publish payload that comes from no queue. `sent_ms` is the time, if the consumer
-    /// is to be told.
+    /// Decodes a publish payload that does not come from a queue's delivery. `sent_ms` is the
+    /// current time, if the consumer gets it as a header.
+    ///
+    /// # Errors
+    ///
+    /// If the payload is malformed.
     #[inline]
     pub fn read(payload: &'a Bytes, sent_ms: Option<u64>) -> record::Result<Self> {
         let message = Message {
             sent_ms,
             ..Message::read(payload)?
         };
-        let exchange = message.stored.exchange;
-        let routing_key = message.stored.routing_key;
         Ok(Self {
-            exchange,
-            routing_key,
+            exchange: message.stored.exchange,
+            routing_key: message.stored.routing_key,
             payload,
             message,
             attempt: Attempt::default(),
         })
     }
 
-    /// Decodes the payload of a delivery from a queue of this kind.
+    /// Decodes a delivery from a queue of this `kind`. `sent_ms` is the current time, if the
+    /// consumer gets it as a header.
+    ///
+    /// # Errors
+    ///
+    /// If the delivery's payload is malformed.
     #[inline]
-    pub fn of(delivery: &'a Delivery, kind: Kind, sent_ms: Option<u64>) -> record::Result<Self> {
+    pub fn from_delivery(
+        delivery: &'a Delivery,
+        kind: Kind,
+        sent_ms: Option<u64>,
+    ) -> record::Result<Self> {
         let content = Self::read(&delivery.payload, sent_ms)?;
         let acquired = delivery.acquired;
         let failed = delivery
@@ -68,6 +85,7 @@ impl<'a> Content<'a> {
             Kind::Stream => Some(DeliveryAnnotation::Offset(delivery.seq)),
             Kind::Quorum | Kind::Classic => None,
         };
+
         Ok(Self {
             attempt: Attempt {
                 is_redelivered: delivery.redelivered,
@@ -78,18 +96,19 @@ impl<'a> Content<'a> {
         })
     }
 
-    /// The encoded properties, see [`crate::types::properties`].
+    /// The properties for an AMQP 0-9-1 consumer, encoded as in [`crate::types::properties`].
     #[inline]
     pub fn properties(&self) -> Cow<'a, [u8]> {
         self.message.encoded_properties(self.attempt.annotation)
     }
 
-    /// The properties, whatever their size. `None` if they are malformed.
+    /// The decoded properties with all headers, even if they would not fit into an AMQP 0-9-1
+    /// frame. Returns `None` if they are malformed.
     pub fn decoded_properties(&self) -> Option<Properties> {
         self.message.delivered_properties(self.attempt.annotation)
     }
 
-    /// The body that goes with the properties.
+    /// The body as plain bytes. It is not copied unless it has several AMQP 1.0 data sections.
     #[inline]
     pub fn body(&self) -> Bytes {
         self.message.body(self.payload)

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use warren_proto::queue::DeduplicationKey;
 
-use super::{Message, may_have};
-use crate::types::{Table, Value};
+use super::{Message, may_have_header};
+use crate::types::{Table, Value, short_str};
 
 /// The argument that turns de-duplication on.
 pub const ENABLED: &str = "x-message-deduplication";
@@ -21,67 +21,85 @@ pub const TTL: &str = "x-cache-ttl";
 /// The argument with the most keys to remember.
 pub const SIZE: &str = "x-cache-size";
 
-/// The default size if keys are remembered for a time: it should not end that time early.
+/// The default cache size if keys have a TTL. It is large, so that keys are not evicted early.
 const TIMED_LEN_MAX: u32 = 1_000_000;
-/// The largest size. No consumer can free the memory of keys.
+/// The largest cache size. There must be a limit, because consuming messages does not free their
+/// keys.
 const SIZE_MAX: u32 = 10_000_000;
-/// The default size without a time, as in LavinMQ.
+/// The default cache size if keys have no TTL, as in LavinMQ.
 const UNTIMED_LEN_MAX: u32 = 128;
 
-/// How a queue or an exchange remembers keys.
+/// The settings of a queue's or an exchange's cache of de-duplication keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyCache {
-    /// `None`: until newer keys displace it.
+    /// How long a key is remembered, in milliseconds. `None`: until newer keys evict it.
     pub ttl_ms: Option<u64>,
+    /// The most keys that are remembered.
     pub len_max: u32,
+    /// The name of the header that holds a message's key.
     pub header: Box<str>,
 }
 
+/// Why the value of a de-duplication argument is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ArgumentError {
+    /// The TTL or the size is not a positive integer.
+    #[error("expected a positive integer")]
+    NotPositive,
+    /// The size is above the largest allowed one.
+    #[error("expected at most {SIZE_MAX}")]
+    TooLarge,
+    /// The header's name is not a string of 1 to 255 bytes.
+    #[error("expected the name of a header")]
+    NotHeaderName,
+}
+
 impl KeyCache {
-    /// Reads the arguments, and ignores invalid ones.
+    /// Reads the settings from a queue's or an exchange's arguments. Invalid ones are ignored.
     pub fn read(arguments: &Table) -> Self {
-        let positive = |name| {
-            arguments
-                .get(name)
-                .and_then(natural)
-                .filter(|number| *number > 0)
+        let ttl_ms = arguments.get(TTL).and_then(as_positive);
+        let len_max = match arguments.get(SIZE).and_then(as_positive) {
+            Some(size) => size.min(SIZE_MAX.into()) as u32,
+            None if ttl_ms.is_some() => TIMED_LEN_MAX,
+            None => UNTIMED_LEN_MAX,
         };
-        let ttl_ms = positive(TTL);
-        let len_max = positive(SIZE).map(|len| len.min(SIZE_MAX.into()) as u32);
+        let header = arguments.get(HEADER).and_then(as_header_name);
         Self {
             ttl_ms,
-            len_max: len_max
-                .or_else(|| ttl_ms.and(Some(TIMED_LEN_MAX)))
-                .unwrap_or(UNTIMED_LEN_MAX),
-            header: arguments
-                .get(HEADER)
-                .and_then(header_name)
-                .unwrap_or(HEADER)
-                .into(),
+            len_max,
+            header: header.unwrap_or(HEADER).into(),
         }
     }
 
-    /// Checks the value of the argument `name`. The error says what was expected.
-    pub fn check(name: &str, value: &Value) -> Result<(), &'static str> {
+    /// Checks the value of the argument `name`. Arguments that are not about de-duplication pass.
+    ///
+    /// # Errors
+    ///
+    /// If the value is not valid for [`TTL`], [`SIZE`] or [`HEADER`].
+    pub fn check(name: &str, value: &Value) -> Result<(), ArgumentError> {
         match name {
-            TTL | SIZE if natural(value).is_none_or(|number| number == 0) => {
-                Err("expected a positive integer")
-            }
-            SIZE if natural(value) > Some(SIZE_MAX.into()) => Err("expected at most 10000000"),
-            HEADER if header_name(value).is_none() => Err("expected the name of a header"),
+            TTL | SIZE if as_positive(value).is_none() => Err(ArgumentError::NotPositive),
+            SIZE if as_positive(value) > Some(SIZE_MAX.into()) => Err(ArgumentError::TooLarge),
+            HEADER if as_header_name(value).is_none() => Err(ArgumentError::NotHeaderName),
             _ => Ok(()),
         }
     }
 
-    /// What a queue has to remember of a message with these headers, in the cache with this id.
-    /// `None` if the key is missing or empty, or the message has died before: a shovel or a client
-    /// may be bringing it back.
+    /// The entry that a message with these headers gets in the cache with the id `cache`. Returns
+    /// `None` if the message is not de-duplicated: its key is missing or empty, or it has been
+    /// dead-lettered.
     pub fn key(&self, cache: u64, headers: &Table) -> Option<DeduplicationKey> {
-        let key = headers
-            .get(&self.header)
-            .filter(|key| **key != Value::Void && key.as_str() != Some(""));
-        let digest = digest(key.filter(|_| !headers.contains("x-death"))?);
-        let ttl_ms = headers.get(TTL).and_then(natural).or(self.ttl_ms);
+        let key = headers.get(&self.header)?;
+        if *key == Value::Void || key.as_str() == Some("") {
+            return None;
+        }
+        // A shovel or a client may be bringing a dead letter back, which is not a duplicate.
+        if headers.contains("x-death") {
+            return None;
+        }
+
+        let digest = digest(key);
+        let ttl_ms = headers.get(TTL).and_then(as_unsigned).or(self.ttl_ms);
         Some(DeduplicationKey {
             cache,
             high: (digest >> 64) as u64,
@@ -92,24 +110,30 @@ impl KeyCache {
     }
 }
 
-/// As in the plugin, a number may be given as a text.
-fn natural(value: &Value) -> Option<u64> {
-    value
-        .as_i64()
-        .and_then(|number| number.try_into().ok())
-        .or_else(|| value.as_str()?.parse().ok())
+/// The value as an integer that is not negative. As in RabbitMQ's plugin, it may be a text.
+fn as_unsigned(value: &Value) -> Option<u64> {
+    match value.as_i64() {
+        Some(number) => number.try_into().ok(),
+        None => value.as_str()?.parse().ok(),
+    }
 }
 
-fn header_name(value: &Value) -> Option<&str> {
+/// The value as an integer above 0. It may be a text.
+fn as_positive(value: &Value) -> Option<u64> {
+    as_unsigned(value).filter(|number| *number > 0)
+}
+
+/// The value as a text, if it has a length that a header's name can have.
+fn as_header_name(value: &Value) -> Option<&str> {
     value
         .as_str()
-        .filter(|name| (1..=crate::types::short_str::LEN_MAX).contains(&name.len()))
+        .filter(|name| (1..=short_str::LEN_MAX).contains(&name.len()))
 }
 
 /// Whether the properties might contain a deduplication key. Cheap, but can be true for properties
 /// without one.
 pub fn may_have_deduplication_key(properties: &[u8]) -> bool {
-    may_have(properties, HEADER)
+    may_have_header(properties, HEADER)
 }
 
 /// A digest of the deduplication key in a publish payload; 0 if it has none.
@@ -120,9 +144,10 @@ pub fn deduplication_key(payload: &[u8]) -> u128 {
         .map_or(0, |value| digest(&value))
 }
 
-/// Equal numbers have the same digest, whatever their integer type. It is never 0.
+/// Hashes a de-duplication key to a number that is never 0. Equal integers have the same digest,
+/// whatever their type.
 fn digest(value: &Value) -> u128 {
-    let digest = match (value.as_i64(), value.as_str()) {
+    let hasher = match (value.as_i64(), value.as_str()) {
         (Some(number), _) => Sha256::new_with_prefix("number").chain_update(number.to_le_bytes()),
         (None, Some(text)) => Sha256::new_with_prefix("text").chain_update(text),
         (None, None) => {
@@ -131,5 +156,7 @@ fn digest(value: &Value) -> u128 {
             Sha256::new_with_prefix("other").chain_update(encoded)
         }
     };
-    u128::from_le_bytes(*digest.finalize().first_chunk().expect("32 bytes")).max(1)
+    let hash = hasher.finalize();
+    let prefix = hash.first_chunk().expect("SHA-256 has 32 bytes");
+    u128::from_le_bytes(*prefix).max(1)
 }

@@ -19,19 +19,26 @@ use crate::types::{Properties, PropertySummary, ShortStr, Table};
 /// Everything before the body of a message that is being published.
 #[derive(Clone, Debug)]
 pub struct Head {
+    /// The protocol's encoding of the properties and the body.
     pub format: Format,
+    /// The properties as the publisher has encoded them.
     pub properties: Bytes,
     /// The properties that the broker interprets.
     pub attributes: MessageAttributes,
+    /// The user that the publisher claims to be, which the session compares with its login.
     pub user_id: Option<ShortStr>,
     /// The encoded headers, if they need no conversion.
     headers: Option<Bytes>,
 }
 
 impl Head {
-    /// For properties in the encoding of [`crate::types`].
+    /// Creates the head of a message whose properties have the encoding of [`crate::types`].
+    ///
+    /// # Errors
+    ///
+    /// If the expiration is not a valid number, or CC or BCC is not a list of routing keys.
     #[inline]
-    pub fn of_properties(properties: Bytes, summary: PropertySummary) -> Result<Self, Invalid> {
+    pub fn from_properties(properties: Bytes, summary: PropertySummary) -> Result<Self, Invalid> {
         let attributes = MessageAttributes::read(&properties, &summary)?;
         Ok(Self {
             format: Format::Amqp091,
@@ -42,8 +49,9 @@ impl Head {
         })
     }
 
-    /// For the sections before an AMQP 1.0 body, which must be in one part.
-    pub(crate) fn of_sections(
+    /// Creates the head of an AMQP 1.0 message from the sections before its body. The body must
+    /// then be passed in one part.
+    pub(crate) fn from_sections(
         properties: Bytes,
         attributes: MessageAttributes,
         user_id: Option<ShortStr>,
@@ -57,9 +65,9 @@ impl Head {
         }
     }
 
-    /// For an encoded [`mqtt::stored::Envelope`].
+    /// Creates the head of an MQTT message from its encoded [`mqtt::stored::Envelope`].
     #[inline]
-    pub(crate) fn of_envelope(properties: Bytes, attributes: MessageAttributes) -> Self {
+    pub(crate) fn from_envelope(properties: Bytes, attributes: MessageAttributes) -> Self {
         Self {
             format: Format::Mqtt,
             properties,
@@ -69,8 +77,8 @@ impl Head {
         }
     }
 
-    /// For a [bundle](super::bundle) with these filter values.
-    pub(super) fn of_bundle(properties: Bytes) -> Self {
+    /// Creates the head of a [bundle](super::bundle), whose properties are its filter values.
+    pub(super) fn from_bundle(properties: Bytes) -> Self {
         let attributes = MessageAttributes {
             persistent: true,
             ..MessageAttributes::default()
@@ -104,20 +112,17 @@ impl Head {
     /// The properties to store: without the BCC header, which consumers must not see.
     #[inline]
     pub fn stored_properties(&self) -> &Bytes {
-        self.attributes
-            .copies
-            .as_ref()
-            .map_or(&self.properties, |copies| &copies.properties)
+        match &self.attributes.copies {
+            Some(copies) => &copies.properties,
+            None => &self.properties,
+        }
     }
 
-    /// The properties that consumers see.
+    /// Decodes the properties that consumers see; none if they are malformed. The conversion of an
+    /// AMQP 1.0 message depends on the kind of its `body`.
     pub fn decode(&self, body: &[Bytes]) -> Properties {
-        properties(
-            self.format,
-            self.stored_properties(),
-            body.first().map_or(&[], |body| body),
-        )
-        .unwrap_or_default()
+        let first_part = body.first().map_or(&[][..], |part| part);
+        properties(self.format, self.stored_properties(), first_part).unwrap_or_default()
     }
 
     /// The encoded properties and the headers, as exchanges read them. Adds the cost of a
@@ -125,13 +130,13 @@ impl Head {
     pub fn for_routing(&self, body: &[Bytes], work: &mut u32) -> (Bytes, Option<Table>) {
         if !needs_conversion(self.format) {
             // Malformed headers were refused when the properties were read.
-            return (
-                self.properties.clone(),
-                self.headers
-                    .as_ref()
-                    .and_then(|headers| Table::decode(headers).ok()),
-            );
+            let headers = self
+                .headers
+                .as_ref()
+                .and_then(|headers| Table::decode(headers).ok());
+            return (self.properties.clone(), headers);
         }
+
         let mut properties = self.decode(body);
         let headers = properties.headers.take();
         *work += headers.as_ref().map_or(0, Table::count_values) as u32;
@@ -139,23 +144,24 @@ impl Head {
     }
 }
 
-/// Whether properties in this format are encoded otherwise than in [`crate::types`].
+/// Whether properties in this format must be converted to get the encoding of [`crate::types`].
 #[inline]
 pub(super) fn needs_conversion(format: Format) -> bool {
     format != Format::Amqp091
 }
 
-/// The publisher's properties; `None` if they are malformed.
+/// Decodes a publisher's properties, and converts them if necessary. Returns `None` if they are
+/// malformed.
 pub(super) fn properties(format: Format, encoded: &[u8], body: &[u8]) -> Option<Properties> {
     match format {
         Format::Amqp091 => Properties::decode(&Bytes::copy_from_slice(encoded)).ok(),
-        Format::Amqp10 => Some(to_properties(&Sections::of(encoded, body))),
+        Format::Amqp10 => Some(to_properties(&Sections::from_trusted(encoded, body))),
         Format::Mqtt => mqtt::stored::Envelope::decode(encoded).map(mqtt::convert::to_properties),
         Format::Bundle => Some(Properties::default()),
     }
 }
 
-/// A published body as plain bytes.
+/// Extracts the plain bytes from a body as it was published. Only AMQP 1.0 wraps them.
 #[inline]
 pub fn body(format: Format, published: Bytes) -> Bytes {
     match format {
@@ -167,84 +173,85 @@ pub fn body(format: Format, published: Bytes) -> Bytes {
     }
 }
 
-/// A valid body of about `len_max` bytes in the message's format, and how many bytes were cut off.
+/// Shortens a message's body to about `len_max` bytes, so that it stays valid in the message's
+/// format. Returns the new body, and how many bytes were cut off.
 pub fn truncated_body(stored: &Stored<'_>, len_max: usize) -> (BytesMut, usize) {
-    match (
-        stored.format,
-        stored.body.split_at(stored.body.len().min(len_max)),
-    ) {
-        (Format::Amqp091 | Format::Mqtt | Format::Bundle, (kept, rest))
-        | (_, (kept, rest @ [])) => (kept.into(), rest.len()),
-        (Format::Amqp10, _) => Body(stored.body).truncate(len_max),
+    if stored.format == Format::Amqp10 && stored.body.len() > len_max {
+        return Body(stored.body).truncate(len_max);
     }
+    let kept_len = stored.body.len().min(len_max);
+    (stored.body[..kept_len].into(), stored.body.len() - kept_len)
 }
 
-/// The message's AMQP 1.0 sections, if it was published in that form. They have more than its
+/// The message's sections, if it was published with AMQP 1.0. They hold more information than its
 /// converted properties.
-pub fn own_sections<'a>(stored: &Stored<'a>) -> Option<Sections<'a>> {
-    (stored.format == Format::Amqp10).then(|| Sections::of(stored.properties, stored.body))
+pub fn native_sections<'a>(stored: &Stored<'a>) -> Option<Sections<'a>> {
+    (stored.format == Format::Amqp10)
+        .then(|| Sections::from_trusted(stored.properties, stored.body))
 }
 
-/// Whether the publish payload has a [bundle](super::bundle).
+/// Whether the publish payload holds a [bundle](super::bundle) instead of a single message.
 #[inline]
 pub fn is_bundle(payload: &[u8]) -> bool {
     payload.first() == Some(&(Format::Bundle as u8))
 }
 
-/// The publish payload for one message of a bundle. Bytes that are no AMQP 1.0 message become its
-/// body.
+/// Builds the publish payload for one `message` of a bundle. If it is not a valid AMQP 1.0 message,
+/// its bytes become the body of a message without properties.
 pub(super) fn unbundled(bundle: &Stored<'_>, message: &Bytes) -> Bytes {
     let sections = Sections::read(message).ok();
-    let (format, properties, body) =
-        match sections.map(|sections| message.len() - sections.body.0.len()) {
-            Some(body_at) => (
+    let (format, properties, body) = match sections {
+        Some(sections) => {
+            let body_offset = message.len() - sections.body.0.len();
+            (
                 Format::Amqp10,
-                message.slice(..body_at),
-                [message.slice(body_at..)],
-            ),
-            None => (
-                Format::Amqp091,
-                Properties::default().to_bytes(),
-                [message.clone()],
-            ),
-        };
+                message.slice(..body_offset),
+                message.slice(body_offset..),
+            )
+        }
+        None => (
+            Format::Amqp091,
+            Properties::default().to_bytes(),
+            message.clone(),
+        ),
+    };
+
     let header = sections.unwrap_or_default().header();
-    let persistent = header.durable;
-    let priority = header.priority;
-    let ttl_ms = header.ttl_ms.map(u64::from);
+    let body_parts = [body];
     let single = Publish {
         format,
-        persistent,
-        priority,
-        ttl_ms,
+        persistent: header.durable,
+        priority: header.priority,
+        ttl_ms: header.ttl_ms.map(u64::from),
         properties: &properties,
-        ..bundle.with_body(&body)
+        ..bundle.with_body(&body_parts)
     };
     let mut payload = BytesMut::with_capacity(single.payload_len());
     single.encode(&mut payload);
     payload.freeze()
 }
 
-/// What the message's publisher has said, if it has used MQTT.
+/// The message's MQTT envelope, if it was published with MQTT.
 #[inline]
-pub(crate) fn own_envelope<'a>(stored: &Stored<'a>) -> Option<mqtt::stored::Envelope<'a>> {
-    (stored.format == Format::Mqtt).then(|| mqtt::stored::Envelope::decode(stored.properties))?
+pub(crate) fn native_envelope<'a>(stored: &Stored<'a>) -> Option<mqtt::stored::Envelope<'a>> {
+    if stored.format != Format::Mqtt {
+        return None;
+    }
+    mqtt::stored::Envelope::decode(stored.properties)
 }
 
-/// Any message as AMQP 1.0: the sections before its body, and how many of the last bytes of its
-/// payload follow them.
+/// Presents a message of any format as AMQP 1.0. Returns the encoded sections before the body, and
+/// how many bytes at the end of the publish payload must follow them.
 pub(crate) fn sections<'a>(stored: &Stored<'a>) -> (Cow<'a, [u8]>, usize) {
     match stored.format {
         Format::Amqp10 => (stored.properties.into(), stored.body.len()),
         Format::Amqp091 | Format::Bundle => {
-            let (converted, rest) = to_sections(stored.properties, stored.body);
-            (Vec::from(converted).into(), rest.len())
+            let (converted, body) = to_sections(stored.properties, stored.body);
+            (Vec::from(converted).into(), body.len())
         }
         Format::Mqtt => {
-            let converted = mqtt::convert::to_sections(
-                own_envelope(stored).unwrap_or_default(),
-                stored.body.len(),
-            );
+            let envelope = native_envelope(stored).unwrap_or_default();
+            let converted = mqtt::convert::to_sections(envelope, stored.body.len());
             (Vec::from(converted).into(), stored.body.len())
         }
     }
@@ -257,8 +264,6 @@ pub fn with_sections<T>(
     read: impl FnOnce(&Sections<'_>, Option<u8>) -> T,
 ) -> Option<T> {
     let stored = Stored::decode(payload).ok()?;
-    Some(read(
-        &Sections::of(&sections(&stored).0, &[]),
-        stored.priority,
-    ))
+    let (head, _) = sections(&stored);
+    Some(read(&Sections::from_trusted(&head, &[]), stored.priority))
 }

@@ -20,15 +20,19 @@ const KEY_LEN_MAX: usize = 128;
 /// The part of a message that is its key: a value of `x-message-group-by`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupBy {
+    /// The routing key with which the message was published.
     RoutingKey,
+    /// The header with this name.
     Header(Box<str>),
+    /// The property `correlation_id`.
     CorrelationId,
+    /// The property `user_id`.
     UserId,
-    /// AMQP 1.0's property, or else the header `x-group-id`.
+    /// AMQP 1.0's property `group-id`, or else the header `x-group-id`.
     GroupId,
 }
 
-/// The text is no value of `x-message-group-by`.
+/// The error for a text that is not a valid value of `x-message-group-by`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected routing-key, header:NAME, correlation-id, user-id or group-id")]
 pub struct UnknownGroupBy;
@@ -37,17 +41,15 @@ impl FromStr for GroupBy {
     type Err = UnknownGroupBy;
 
     fn from_str(text: &str) -> Result<Self, UnknownGroupBy> {
-        match text.strip_prefix("header:") {
-            Some(name) if (1..=LEN_MAX).contains(&name.len()) => Ok(Self::Header(name.into())),
-            _ => [
-                Self::RoutingKey,
-                Self::CorrelationId,
-                Self::UserId,
-                Self::GroupId,
-            ]
-            .into_iter()
-            .find(|known| known.to_string() == text)
-            .ok_or(UnknownGroupBy),
+        match text {
+            "routing-key" => Ok(Self::RoutingKey),
+            "correlation-id" => Ok(Self::CorrelationId),
+            "user-id" => Ok(Self::UserId),
+            "group-id" => Ok(Self::GroupId),
+            _ => match text.strip_prefix("header:") {
+                Some(name) if (1..=LEN_MAX).contains(&name.len()) => Ok(Self::Header(name.into())),
+                _ => Err(UnknownGroupBy),
+            },
         }
     }
 }
@@ -70,60 +72,71 @@ impl GroupBy {
     pub fn key(&self, payload: &[u8]) -> Box<str> {
         Message::read(payload)
             .ok()
-            .and_then(|message| self.find(&message))
+            .and_then(|message| self.find_key(&message))
             .unwrap_or_default()
     }
 
-    fn find(&self, message: &Message<'_>) -> Option<Box<str>> {
-        let header = |name: &str| match message.properties()?.headers?.remove(name)? {
-            Value::Void => None,
-            Value::LongStr(bytes) | Value::ByteArray(bytes) => Some(group_key(&bytes)),
-            other => Some(group_key(term::print(&other).as_bytes())),
-        };
+    /// The message's group key, or `None` if it lacks the part that `self` names.
+    fn find_key(&self, message: &Message<'_>) -> Option<Box<str>> {
         match self {
             Self::RoutingKey => Some(group_key(message.stored.routing_key)),
-            // These two types of AMQP 1.0 have no counterpart among headers.
             Self::Header(name) => {
-                match format::own_sections(&message.stored)
-                    .and_then(|own| own.application_properties.get(name))
-                {
-                    Some(amqp10::value::Value::Uuid(uuid)) => Some(
-                        amqp10::convert::urn(uuid)
-                            .trim_start_matches("urn:uuid:")
-                            .into(),
-                    ),
-                    Some(amqp10::value::Value::U64(number)) => Some(number.to_string().into()),
-                    _ => header(name),
-                }
+                application_property_key(message, name).or_else(|| header_key(message, name))
             }
-            // An AMQP 1.0 id that does not fit the property is converted to this header.
             Self::CorrelationId => match message.properties()?.correlation_id {
                 Some(id) => Some(group_key(id.as_bytes())),
-                None => header("x-correlation-id"),
+                // An AMQP 1.0 id that does not fit the property is converted to this header.
+                None => header_key(message, "x-correlation-id"),
             },
             Self::UserId => Some(group_key(message.properties()?.user_id?.as_bytes())),
-            Self::GroupId => format::own_sections(&message.stored)
-                .and_then(|sections| {
-                    Some(group_key(
-                        sections.property(Property::GroupId).as_str()?.as_bytes(),
-                    ))
-                })
-                .or_else(|| header("x-group-id")),
+            Self::GroupId => {
+                if let Some(sections) = format::native_sections(&message.stored)
+                    && let Some(id) = sections.property(Property::GroupId).as_str()
+                {
+                    return Some(group_key(id.as_bytes()));
+                }
+                header_key(message, "x-group-id")
+            }
         }
     }
 }
 
-/// The key for a value, as operators see it. The key for a key is that key.
+/// The group key in the header `name`. Returns `None` if the header is missing or void.
+fn header_key(message: &Message<'_>, name: &str) -> Option<Box<str>> {
+    match message.properties()?.headers?.remove(name)? {
+        Value::Void => None,
+        Value::LongStr(bytes) | Value::ByteArray(bytes) => Some(group_key(&bytes)),
+        other => Some(group_key(term::print(&other).as_bytes())),
+    }
+}
+
+/// The group key in an AMQP 1.0 application property that is a UUID or an unsigned long. These two
+/// types have no counterpart among headers; all others are left to [`header_key`].
+fn application_property_key(message: &Message<'_>, name: &str) -> Option<Box<str>> {
+    let sections = format::native_sections(&message.stored)?;
+    match sections.application_properties.get(name)? {
+        amqp10::Value::Uuid(uuid) => {
+            let urn = amqp10::convert::uuid_to_urn(uuid);
+            Some(urn.trim_start_matches("urn:uuid:").into())
+        }
+        amqp10::Value::U64(number) => Some(number.to_string().into()),
+        _ => None,
+    }
+}
+
+/// Turns a value into a group key as operators see it: bytes that are not UTF-8 are escaped, and a
+/// long value is shortened. Applying this to a group key does not change it.
 pub fn group_key(value: &[u8]) -> Box<str> {
-    let text =
-        str::from_utf8(value).map_or_else(|_| value.escape_ascii().to_string(), str::to_owned);
+    let text = match str::from_utf8(value) {
+        Ok(text) => text.to_owned(),
+        Err(_) => value.escape_ascii().to_string(),
+    };
     if text.len() <= KEY_LEN_MAX {
         return text.into();
     }
-    let digest = u128::from_be_bytes(*Sha256::digest(&text).first_chunk().expect("32 bytes"));
-    format!(
-        "{}...{digest:032x}",
-        &text[..text.floor_char_boundary(KEY_LEN_MAX / 2)]
-    )
-    .into()
+
+    let hash = Sha256::digest(&text);
+    let digest = u128::from_be_bytes(*hash.first_chunk().expect("SHA-256 has 32 bytes"));
+    let beginning = &text[..text.floor_char_boundary(KEY_LEN_MAX / 2)];
+    format!("{beginning}...{digest:032x}").into()
 }

@@ -7,26 +7,35 @@
 use prost::Message as _;
 use warren_proto::queue::Annotations;
 
-/// The time of arrival in AMQP 0-9-1, in milliseconds.
+/// The header with the time of arrival for AMQP 0-9-1 consumers, in milliseconds.
 pub(super) const TIMESTAMP: &str = "timestamp_in_ms";
-/// The time of arrival in AMQP 1.0.
+/// The annotation with the time of arrival for AMQP 1.0 consumers.
 pub(crate) const RECEIVED_TIME: &str = "x-opt-rabbitmq-received-time";
+/// The header or annotation with the name of the node at which a message arrived.
 pub(crate) const ROUTED_BY: &str = "x-routed-by";
+/// The header or annotation with the time of a delivery, in milliseconds.
 pub(crate) const SENT_TIME: &str = "x-opt-rabbitmq-sent-time";
 
+/// The message interceptors that are enabled on a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Interceptors {
+    /// Records when a message arrived.
     pub timestamp: Mode,
+    /// Records at which node a message arrived.
     pub routing_node: Mode,
+    /// Whether each delivery carries the time at which it was sent.
     pub sent_time: bool,
 }
 
 /// Whether an interceptor sets its value, and whether that replaces the publisher's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
+    /// The interceptor is disabled.
     #[default]
     Off,
+    /// The interceptor sets its value unless the publisher has set one.
     IfAbsent,
+    /// The interceptor's value replaces the publisher's.
     Overwrite,
 }
 
@@ -34,9 +43,10 @@ impl Interceptors {
     /// The encoded annotations of a message that arrives now at this node; empty if it gets none.
     #[inline]
     pub fn incoming(self, wall_ms: fn() -> u64, node: &str) -> Vec<u8> {
-        if (self.timestamp, self.routing_node) == (Mode::Off, Mode::Off) {
+        if self.timestamp == Mode::Off && self.routing_node == Mode::Off {
             return Vec::new();
         }
+
         let annotations = Annotations {
             received_ms: (self.timestamp != Mode::Off).then(wall_ms),
             overwrites_timestamp: self.timestamp == Mode::Overwrite,

@@ -148,7 +148,7 @@ fn bcc_routes_and_is_not_stored() {
     headers.insert("CC", keys(&["a"]));
     headers.insert("BCC", keys(&["b", "c"]));
     let (whole, table) = properties(headers);
-    let copies = copies(&whole, &table)
+    let copies = read_carbon_copies(&whole, &table)
         .expect("well formed")
         .expect("some keys");
     assert_eq!(copies.routing_keys, ["a", "b", "c"]);
@@ -163,7 +163,7 @@ fn other_headers_do_not_change() {
     let mut headers = Table::new();
     headers.insert("ACCENT", Value::I32(1));
     let (whole, table) = properties(headers);
-    assert_eq!(copies(&whole, &table), Ok(None));
+    assert_eq!(read_carbon_copies(&whole, &table), Ok(None));
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn cc_must_be_an_array() {
     let mut headers = Table::new();
     headers.insert("CC", Value::I32(1));
     let (whole, table) = properties(headers);
-    let error = copies(&whole, &table).expect_err("not an array");
+    let error = read_carbon_copies(&whole, &table).expect_err("not an array");
     assert_eq!(
         error.text,
         "invalid message: {unacceptable_type_in_header,\"CC\",signedint}"

@@ -13,9 +13,11 @@ use super::properties::{
 };
 use super::stored::Envelope;
 use super::topic::Mapping;
-use crate::amqp10::convert::{simple, start_data, urn, uuid};
+use crate::amqp10::convert::{
+    put_properties_section, start_data, to_simple_value, uuid_from_urn, uuid_to_urn,
+};
 use crate::amqp10::sections::{
-    APPLICATION_PROPERTIES, DATA, MESSAGE_ANNOTATIONS, PROPERTIES, Property, Sections,
+    APPLICATION_PROPERTIES, DATA, MESSAGE_ANNOTATIONS, Property, Sections,
 };
 use crate::amqp10::{Value, Writer, address};
 use crate::types::properties::raw_ids;
@@ -23,192 +25,209 @@ use crate::types::{Properties, ShortStr, Table, Value as Field};
 
 /// The header with the routing key of the Response Topic.
 const REPLY_HEADER: &str = "x-reply-to-topic";
-/// The header with Correlation Data that is no short string.
+/// The header with Correlation Data that cannot be a short string.
 const CORRELATION_HEADER: &str = "x-correlation-id";
 /// The Content Type of a payload that consists of encoded AMQP 1.0 sections.
 const ENCODED: &str = "message/vnd.rabbitmq.amqp";
-/// Exchanges and queues convert a message in one step. So many User Properties stay below the
-/// number of values that the head of an AMQP 1.0 message may have; further ones are left out.
-const USER_MAX: usize = 1 << 14;
+/// The most User Properties that are converted; further ones are left out. Exchanges and queues
+/// convert a message in one step, and this keeps the result below the number of values that the
+/// head of an AMQP 1.0 message may have.
+const USER_PROPERTIES_MAX: usize = 1 << 14;
 
 /// The first User Property of each name, in their order.
-fn unique_user(forwarded: Forwarded<'_>) -> impl Iterator<Item = (&str, &str)> {
-    let mut seen = BTreeSet::new();
+fn unique_user_properties(forwarded: Forwarded<'_>) -> impl Iterator<Item = (&str, &str)> {
+    let mut seen_names = BTreeSet::new();
     forwarded
         .user()
-        .take(USER_MAX)
-        .filter(move |(name, _)| seen.insert(*name))
+        .take(USER_PROPERTIES_MAX)
+        .filter(move |(name, _)| seen_names.insert(*name))
 }
 
+/// The Content Type, if it is ASCII, as an AMQP 1.0 symbol must be.
 fn content_type(forwarded: Forwarded<'_>) -> Option<&str> {
     forwarded.text(CONTENT_TYPE).filter(|text| text.is_ascii())
 }
 
-/// The properties for AMQP 0-9-1, exchanges and operators.
+/// Converts an MQTT message's envelope to the properties that AMQP 0-9-1 consumers, exchanges and
+/// operators see.
 pub(crate) fn to_properties(envelope: Envelope<'_>) -> Properties {
-    let Envelope {
-        qos,
-        expiry,
-        reply,
-        forwarded,
-        ..
-    } = envelope;
-    let field = |bytes: &[u8]| Field::LongStr(Bytes::copy_from_slice(bytes));
-    let user = unique_user(forwarded)
-        .filter_map(|(name, value)| Some((name.parse().ok()?, field(value.as_bytes()))));
-    let mut headers: Table = user.collect();
-    if let Some((_, key)) = reply {
-        headers.insert(REPLY_HEADER, field(key.as_bytes()));
+    let forwarded = envelope.forwarded;
+    let long_str = |bytes: &[u8]| Field::LongStr(Bytes::copy_from_slice(bytes));
+
+    let mut headers = Table::new();
+    for (name, value) in unique_user_properties(forwarded) {
+        if let Ok(name) = ShortStr::new(name) {
+            headers.0.push((name, long_str(value.as_bytes())));
+        }
     }
-    let correlation = forwarded.get(CORRELATION_DATA);
-    let correlation_id = correlation.and_then(|data| {
-        str::from_utf8(data)
-            .ok()
-            .filter(|id| !id.contains('\0'))?
-            .parse()
-            .ok()
-    });
-    if let (Some(data), None) = (correlation, &correlation_id) {
-        headers.insert(CORRELATION_HEADER, field(data));
+    if let Some((_, routing_key)) = envelope.reply {
+        headers.insert(REPLY_HEADER, long_str(routing_key.as_bytes()));
     }
-    headers.0.sort_by(|one, other| one.0.cmp(&other.0));
+
+    let mut correlation_id = None;
+    if let Some(data) = forwarded.get(CORRELATION_DATA) {
+        correlation_id = to_correlation_id(data);
+        if correlation_id.is_none() {
+            headers.insert(CORRELATION_HEADER, long_str(data));
+        }
+    }
+    headers.0.sort_by(|(one, _), (other, _)| one.cmp(other));
+
+    let is_transient = envelope.qos == Qos::AtMostOnce;
+    let received_s = envelope.expiry.map(|expiry| expiry.received_ms / 1_000);
     Properties {
         content_type: content_type(forwarded).and_then(|text| text.parse().ok()),
         headers: (!headers.is_empty()).then_some(headers),
-        delivery_mode: Some(if qos == Qos::AtMostOnce { 1 } else { 2 }),
+        delivery_mode: Some(if is_transient { 1 } else { 2 }),
         correlation_id,
-        expiration: expiry.map(|expiry| ShortStr::cut(&expiry.ttl_ms().to_string())),
-        timestamp: expiry
-            .map(|expiry| expiry.received_ms / 1_000)
-            .filter(|seconds| *seconds > 0),
+        expiration: envelope
+            .expiry
+            .map(|expiry| ShortStr::cut(&expiry.ttl_ms().to_string())),
+        timestamp: received_s.filter(|seconds| *seconds > 0),
         ..Properties::default()
     }
 }
 
-/// The AMQP 1.0 sections between the header and a payload of `payload_len` bytes.
+/// Correlation Data as an AMQP 0-9-1 correlation id, if it is UTF-8 without U+0000 and fits into a
+/// short string.
+fn to_correlation_id(data: &[u8]) -> Option<ShortStr> {
+    let text = str::from_utf8(data).ok()?;
+    if text.contains('\0') {
+        return None;
+    }
+    ShortStr::new(text).ok()
+}
+
+/// Converts an MQTT message's envelope to the AMQP 1.0 sections that stand between the header and a
+/// payload of `payload_len` bytes.
 pub(crate) fn to_sections(envelope: Envelope<'_>, payload_len: usize) -> BytesMut {
     let forwarded = envelope.forwarded;
     let mut head = BytesMut::with_capacity(64 + forwarded.0.len());
     let out = &mut Writer::new(&mut head);
-    let (annotations, own): (Vec<_>, Vec<_>) =
-        unique_user(forwarded).partition(|(name, _)| name.starts_with("x-") && name.is_ascii());
+
+    let (annotations, application_properties): (Vec<_>, Vec<_>) = unique_user_properties(forwarded)
+        .partition(|(name, _)| name.starts_with("x-") && name.is_ascii());
     out.described(MESSAGE_ANNOTATIONS).map(|map| {
-        annotations
-            .iter()
-            .for_each(|(name, value)| map.symbol_key(name).put(*value))
+        for (name, value) in annotations {
+            map.symbol_key(name).put(value);
+        }
     });
-    let reply_to = envelope.reply.map(|(exchange, key)| {
+
+    let reply_to = envelope.reply.map(|(exchange, routing_key)| {
         format!(
             "/exchanges/{}/{}",
             address::encode(exchange),
-            address::encode(key)
+            address::encode(routing_key)
         )
     });
     let correlation_id = forwarded.get(CORRELATION_DATA).map(|data| {
-        str::from_utf8(data)
-            .ok()
-            .and_then(uuid)
-            .map_or(Value::Binary(data), Value::Uuid)
+        let uuid = str::from_utf8(data).ok().and_then(uuid_from_urn);
+        uuid.map_or(Value::Binary(data), Value::Uuid)
     });
     let fields = [
-        None,
-        None,
-        None,
-        None,
-        reply_to.as_deref().map(Value::String),
-        correlation_id,
-        content_type(forwarded).map(Value::Symbol),
+        (Property::ReplyTo, reply_to.as_deref().map(Value::String)),
+        (Property::CorrelationId, correlation_id),
+        (
+            Property::ContentType,
+            content_type(forwarded).map(Value::Symbol),
+        ),
     ];
-    if let Some(last) = fields.iter().rposition(Option::is_some) {
-        out.described(PROPERTIES)
-            .list(|list| fields[..=last].iter().for_each(|field| list.put(*field)));
-    }
-    if !own.is_empty() {
+    put_properties_section(out, &fields);
+
+    if !application_properties.is_empty() {
         out.described(APPLICATION_PROPERTIES).map(|map| {
-            own.iter()
-                .for_each(|(name, value)| map.string_key(name).put(*value))
+            for (name, value) in application_properties {
+                map.string_key(name).put(value);
+            }
         });
     }
     start_data(&mut head, payload_len);
     head
 }
 
-/// The forwarded properties for a message from AMQP 0-9-1. `published` has the correlation id even
-/// if it is not UTF-8.
+/// Converts an AMQP 0-9-1 message's properties to the encoded MQTT properties for a subscriber.
+/// `published` are the same properties, encoded: only they keep a correlation id that is not UTF-8.
 pub(crate) fn from_properties(
     properties: &Properties,
     published: &Bytes,
     topics: Mapping,
 ) -> Vec<u8> {
     let header = |name| properties.headers.as_ref()?.get(name);
-    let correlation = raw_ids(published)[1].or_else(|| match header(CORRELATION_HEADER)? {
-        Field::LongStr(data) | Field::ByteArray(data) => Some(&data[..]),
-        _ => None,
-    });
-    let headers = properties.headers.iter().flat_map(Table::iter);
-    let user =
-        headers.filter(|(name, _)| ![REPLY_HEADER, CORRELATION_HEADER].contains(&name.as_str()));
-    let user = user.filter_map(|(name, field)| {
-        Some((
-            name.as_str(),
-            field
-                .as_str()
-                .map(Value::String)
-                .or_else(|| simple(field))?,
-        ))
-    });
     let reply_key = header(REPLY_HEADER).and_then(Field::as_str);
-    forward(
+    let correlation_header = match header(CORRELATION_HEADER) {
+        Some(Field::LongStr(data) | Field::ByteArray(data)) => Some(&data[..]),
+        _ => None,
+    };
+    let correlation_data = raw_ids(published).correlation_id.or(correlation_header);
+
+    let headers = properties.headers.iter().flat_map(Table::iter);
+    let user_properties = headers.filter_map(|(name, field)| {
+        if name == REPLY_HEADER || name == CORRELATION_HEADER {
+            return None;
+        }
+        let value = match field.as_str() {
+            Some(text) => Value::String(text),
+            None => to_simple_value(field)?,
+        };
+        Some((name.as_str(), value))
+    });
+    encode_forwarded(
         properties.content_type.as_deref(),
         reply_key,
-        correlation,
-        user,
+        correlation_data,
+        user_properties,
         topics,
     )
 }
 
-/// The forwarded properties for a message from AMQP 1.0 that was published to `exchange`.
+/// Converts an AMQP 1.0 message's sections to the encoded MQTT properties for a subscriber.
+/// `exchange` is the one to which the message was published.
 pub(crate) fn from_sections(sections: &Sections<'_>, exchange: &[u8], topics: Mapping) -> Vec<u8> {
     let content_type = if sections.body.kind() == DATA {
         sections.property(Property::ContentType).as_str()
     } else {
         Some(ENCODED)
     };
-    // An MQTT client cannot choose the exchange of its response, so an address elsewhere is of no
-    // use to it.
-    let reply = sections
-        .property(Property::ReplyTo)
-        .as_str()
-        .and_then(address::target);
-    let reply_key = reply
-        .filter(|(to, _)| to == "amq.topic" || (!to.is_empty() && to.as_bytes() == exchange))
-        .map(|(_, key)| key);
-    let id = sections.property(Property::CorrelationId);
-    let id_text = text(id).filter(|_| !id.is_null());
-    let correlation = if let Value::Binary(data) = id {
-        Some(data)
-    } else {
-        id_text.as_deref().map(str::as_bytes)
+    let reply_key = reply_key(sections, exchange);
+
+    let correlation_id = sections.property(Property::CorrelationId);
+    let correlation_text = to_text(correlation_id);
+    let correlation_data = match correlation_id {
+        Value::Null => None,
+        Value::Binary(data) => Some(data),
+        _ => correlation_text.as_deref().map(str::as_bytes),
     };
-    let user = sections
+
+    let user_properties = sections
         .annotations
         .pairs()
-        .chain(sections.application_properties.pairs());
-    let user = user.filter_map(|(name, value)| Some((name.as_str()?, value)));
-    forward(
+        .chain(sections.application_properties.pairs())
+        .filter_map(|(name, value)| Some((name.as_str()?, value)));
+    encode_forwarded(
         content_type,
         reply_key.as_deref(),
-        correlation,
-        user,
+        correlation_data,
+        user_properties,
         topics,
     )
 }
 
-fn forward<'a>(
+/// The routing key in a message's reply-to address, if that address is at `amq.topic` or at the
+/// message's own `exchange`. An MQTT client cannot choose the exchange of its response, so an
+/// address elsewhere is of no use to it.
+fn reply_key<'a>(sections: &Sections<'a>, exchange: &[u8]) -> Option<Cow<'a, str>> {
+    let reply_to = sections.property(Property::ReplyTo).as_str()?;
+    let (reply_exchange, routing_key) = address::target(reply_to)?;
+    let is_same_exchange = !reply_exchange.is_empty() && reply_exchange.as_bytes() == exchange;
+    (reply_exchange == "amq.topic" || is_same_exchange).then_some(routing_key)
+}
+
+/// Encodes the MQTT properties that a subscriber gets. Leaves out those that MQTT does not allow.
+fn encode_forwarded<'a>(
     content_type: Option<&str>,
     reply_key: Option<&str>,
-    correlation: Option<&[u8]>,
-    user: impl Iterator<Item = (&'a str, Value<'a>)>,
+    correlation_data: Option<&[u8]>,
+    user_properties: impl Iterator<Item = (&'a str, Value<'a>)>,
     topics: Mapping,
 ) -> Vec<u8> {
     let mut out = Vec::new();
@@ -220,11 +239,15 @@ fn forward<'a>(
         topics.topic(key, &mut topic);
         put(&mut out, RESPONSE_TOPIC, &[topic.as_bytes()]);
     }
-    if let Some(data) = correlation {
+    if let Some(data) = correlation_data {
         put(&mut out, CORRELATION_DATA, &[data]);
     }
-    for (name, value) in user.filter_map(|(name, value)| Some((name, text(value)?))) {
-        let pair = [name.as_bytes(), value.as_bytes()];
+
+    for (name, value) in user_properties {
+        let Some(text) = to_text(value) else {
+            continue;
+        };
+        let pair = [name.as_bytes(), text.as_bytes()];
         if pair.iter().all(|part| as_text(part).is_some()) {
             put(&mut out, USER_PROPERTY, &pair);
         }
@@ -232,8 +255,9 @@ fn forward<'a>(
     out
 }
 
-/// A simple value as the value of a User Property.
-fn text(value: Value<'_>) -> Option<Cow<'_, str>> {
+/// Formats a value as the text of a User Property. Returns `None` for a binary, a decimal or a
+/// compound value.
+fn to_text(value: Value<'_>) -> Option<Cow<'_, str>> {
     Some(match value {
         Value::Null => "".into(),
         Value::String(text) | Value::Symbol(text) => text.into(),
@@ -243,7 +267,7 @@ fn text(value: Value<'_>) -> Option<Cow<'_, str>> {
         Value::F64(number) => format!("{number:?}").into(),
         Value::Char(code) => char::from_u32(code)?.to_string().into(),
         Value::Timestamp(time_ms) => (time_ms / 1_000).to_string().into(),
-        Value::Uuid(bytes) => urn(bytes).into(),
+        Value::Uuid(bytes) => uuid_to_urn(bytes).into(),
         _ => value.as_integer()?.to_string().into(),
     })
 }

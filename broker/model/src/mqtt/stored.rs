@@ -12,6 +12,8 @@ use bytes::{Buf as _, Bytes};
 use super::Qos;
 use super::properties::{Forwarded, put_binary, take_binary};
 
+// The bits of the envelope's flags.
+const QOS_MASK: u8 = 3;
 const RETAIN: u8 = 4;
 const EXPIRES: u8 = 8;
 const HAS_REPLY: u8 = 16;
@@ -19,7 +21,7 @@ const HAS_REPLY: u8 = 16;
 /// Ten years, the longest expiration that AMQP 0-9-1 allows.
 const TTL_S_MAX: u32 = 315_360_000;
 
-/// All that a publisher has said about a message, besides its topic and its payload.
+/// The stored attributes of an MQTT message: everything but its topic and its payload.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Envelope<'a> {
     pub qos: Qos,
@@ -41,23 +43,33 @@ pub(crate) struct Expiry {
 }
 
 impl Expiry {
+    /// The interval as a TTL for queues, in milliseconds and at most ten years.
     pub(crate) fn ttl_ms(self) -> u64 {
         u64::from(self.interval_s.min(TTL_S_MAX)) * 1_000
     }
 }
 
 impl<'a> Envelope<'a> {
+    /// Encodes the envelope in the format that the module's documentation shows.
     #[inline]
     pub(crate) fn encode(&self) -> Bytes {
+        let mut flags = self.qos as u8;
+        let mut len = 1 + 2 + self.client_id.len() + self.forwarded.0.len();
+        if self.retain {
+            flags |= RETAIN;
+        }
+        if self.expiry.is_some() {
+            flags |= EXPIRES;
+            len += size_of::<u32>() + size_of::<u64>();
+        }
+        if let Some((exchange, key)) = self.reply {
+            flags |= HAS_REPLY;
+            len += 2 + exchange.len() + 2 + key.len();
+        }
+
         // With the exact capacity, `Bytes` needs no allocation of its own.
-        let reply_len = self
-            .reply
-            .map_or(0, |(exchange, key)| 4 + exchange.len() + key.len());
-        let optional_len = self.expiry.map_or(0, |_| 12) + reply_len + self.forwarded.0.len();
-        let mut out = Vec::with_capacity(3 + self.client_id.len() + optional_len);
-        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
-        let present = flag(self.expiry.is_some(), EXPIRES) | flag(self.reply.is_some(), HAS_REPLY);
-        out.push(self.qos as u8 | flag(self.retain, RETAIN) | present);
+        let mut out = Vec::with_capacity(len);
+        out.push(flags);
         put_binary(&mut out, self.client_id);
         if let Some(Expiry {
             interval_s,
@@ -75,29 +87,37 @@ impl<'a> Envelope<'a> {
         out.into()
     }
 
-    /// `None` if the bytes are malformed.
+    /// Decodes a stored envelope. Returns `None` if the bytes are malformed.
     #[inline]
-    pub(crate) fn decode(mut encoded: &'a [u8]) -> Option<Self> {
-        let rest = &mut encoded;
-        let flags = rest.try_get_u8().ok()?;
-        let text = |rest: &mut &'a [u8]| str::from_utf8(take_binary(rest)?).ok();
+    pub(crate) fn decode(mut input: &'a [u8]) -> Option<Self> {
+        let flags = input.try_get_u8().ok()?;
+        let qos = Qos::from_level(flags & QOS_MASK)?;
+        let client_id = take_binary(&mut input)?;
+
+        let mut expiry = None;
+        if flags & EXPIRES != 0 {
+            let interval_s = input.try_get_u32().ok()?;
+            let received_ms = input.try_get_u64().ok()?;
+            expiry = Some(Expiry {
+                interval_s,
+                received_ms,
+            });
+        }
+
+        let mut reply = None;
+        if flags & HAS_REPLY != 0 {
+            let exchange = str::from_utf8(take_binary(&mut input)?).ok()?;
+            let routing_key = str::from_utf8(take_binary(&mut input)?).ok()?;
+            reply = Some((exchange, routing_key));
+        }
+
         Some(Self {
-            qos: Qos::of(flags & 3)?,
+            qos,
             retain: flags & RETAIN != 0,
-            client_id: take_binary(rest)?,
-            expiry: match flags & EXPIRES {
-                0 => None,
-                _ => Some(Expiry {
-                    interval_s: rest.try_get_u32().ok()?,
-                    received_ms: rest.try_get_u64().ok()?,
-                }),
-            },
-            reply: if flags & HAS_REPLY == 0 {
-                None
-            } else {
-                Some((text(rest)?, text(rest)?))
-            },
-            forwarded: Forwarded(rest),
+            client_id,
+            expiry,
+            reply,
+            forwarded: Forwarded(input),
         })
     }
 }

@@ -7,13 +7,17 @@ use crate::types::short_str::LEN_MAX;
 /// What [`Mapping::Exact`] writes in a routing key for these characters.
 const ESCAPES: [(char, &str); 3] = [('.', "%2E"), ('*', "%2A"), ('%', "%25")];
 
+/// What [`Mapping::Sparkplug`] writes in a routing key for the dot of a version.
+const VERSION_DOT: &str = "___";
+
 /// How topics become routing keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mapping {
     /// As in RabbitMQ: `/` and `.` both become `.`, which comes back as `/`.
     #[default]
     Plain,
-    /// Like `Plain`, but the dot of a first level such as `spBv1.0` is `___` in the routing key.
+    /// For Sparkplug: the dot of a first level such as `spBv1.0` is `___` in the routing key.
+    /// Everything else is mapped as with `Plain`.
     Sparkplug,
     /// Every topic comes back as it was: `.`, `*` and `%` are percent-encoded in the routing key.
     Exact,
@@ -27,77 +31,83 @@ impl Mapping {
         if topic.len() > LEN_MAX {
             return None;
         }
+
         let mut key = String::with_capacity(topic.len());
-        let mut rest = topic;
-        if let Some((major, minor)) = self.split_version(topic, ".", '/') {
-            key.extend([major, "___"]);
-            rest = minor;
+        let mut unconverted = topic;
+        if let Some((major, after_dot)) = self.split_version(topic, ".", '/') {
+            key.push_str(major);
+            key.push_str(VERSION_DOT);
+            unconverted = after_dot;
         }
-        for c in rest.chars() {
-            match (
-                c,
-                ESCAPES
-                    .iter()
-                    .find(|(plain, _)| self == Self::Exact && *plain == c),
-            ) {
-                ('/', _) => key.push('.'),
-                ('+', _) => key.push('*'),
-                (_, Some((_, escape))) => key.push_str(escape),
-                _ => key.push(c),
+
+        for character in unconverted.chars() {
+            match character {
+                '/' => key.push('.'),
+                '+' => key.push('*'),
+                _ => match self.escape(character) {
+                    Some(escape) => key.push_str(escape),
+                    None => key.push(character),
+                },
             }
         }
         (key.len() <= LEN_MAX).then_some(key)
     }
 
-    /// Replaces `topic` with the topic of a message with this routing key. That is a valid topic
-    /// unless it is empty: `+`, `#` and the characters that no string of MQTT may have are
-    /// percent-encoded. `*` stays.
+    /// The escape sequence for a topic's character in a routing key, if this mapping has one.
+    #[inline]
+    fn escape(self, character: char) -> Option<&'static str> {
+        if self != Self::Exact {
+            return None;
+        }
+        let (_, escape) = ESCAPES.into_iter().find(|(plain, _)| *plain == character)?;
+        Some(escape)
+    }
+
+    /// Converts a message's routing key to its topic, which replaces the contents of `topic`. The
+    /// result is a valid topic unless it is empty: `+`, `#` and the characters that MQTT does not
+    /// allow in strings are percent-encoded. `*` stays.
     pub fn topic(self, routing_key: &str, topic: &mut String) {
         topic.clear();
-        let mut rest = routing_key.chars();
-        if let Some((major, minor)) = self.split_version(routing_key, "___", '.') {
-            topic.extend([major, "."]);
-            rest = minor.chars();
+        let mut characters = routing_key.chars();
+        if let Some((major, after_dot)) = self.split_version(routing_key, VERSION_DOT, '.') {
+            topic.push_str(major);
+            topic.push('.');
+            characters = after_dot.chars();
         }
-        while let Some(c) = rest.next() {
-            match c {
-                '.' => topic.push('/'),
-                '%' if self == Self::Exact => {
-                    let unescape = |(plain, escape): (char, &str)| {
-                        Some((plain, rest.as_str().strip_prefix(&escape[1..])?))
-                    };
-                    let (plain, after) = ESCAPES
-                        .into_iter()
-                        .find_map(unescape)
-                        .unwrap_or((c, rest.as_str()));
-                    topic.push(plain);
-                    rest = after.chars();
-                }
-                _ if c != '+' && c != '#' && is_allowed(c) => topic.push(c),
-                _ => topic.push_str(&percent_encode(c.encode_utf8(&mut [0; 4])).to_string()),
+
+        while let Some(character) = characters.next() {
+            let needs_encoding = matches!(character, '+' | '#') || !is_allowed(character);
+            if character == '.' {
+                topic.push('/');
+            } else if character == '%' && self == Self::Exact {
+                let (plain, after_escape) = unescape(characters.as_str());
+                topic.push(plain);
+                characters = after_escape.chars();
+            } else if needs_encoding {
+                topic.push_str(&percent_encode(character.encode_utf8(&mut [0; 4])).to_string());
+            } else {
+                topic.push(character);
             }
         }
     }
 
-    /// The filter with this binding key.
+    /// Converts a binding key to the topic filter that it stands for.
     pub fn filter(self, binding_key: &str) -> String {
-        let level = |word| {
+        let mut levels = Vec::new();
+        for word in binding_key.split('.') {
             let mut level = String::new();
             match word {
                 "*" => level.push('+'),
                 "#" => level.push('#'),
                 _ => self.topic(word, &mut level),
             }
-            level
-        };
-        binding_key
-            .split('.')
-            .map(level)
-            .collect::<Vec<_>>()
-            .join("/")
+            levels.push(level);
+        }
+        levels.join("/")
     }
 
-    /// Splits `name` at `dot`, if its first level is a version of Sparkplug such as `spBv1.0`.
+    /// Splits `name` at `dot`, if this is the Sparkplug mapping and the first level of `name` is a
+    /// version such as `spBv1.0`. Levels end at `separator`.
     #[inline]
     fn split_version<'a>(
         self,
@@ -105,15 +115,30 @@ impl Mapping {
         dot: &str,
         separator: char,
     ) -> Option<(&'a str, &'a str)> {
-        let (major, rest) = (self == Self::Sparkplug).then(|| name.split_once(dot))??;
-        let numbers = [
-            major
-                .strip_prefix("spAv")
-                .or_else(|| major.strip_prefix("spBv"))?,
-            rest.split(separator).next()?,
-        ];
-        let is_number =
-            |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        numbers.into_iter().all(is_number).then_some((major, rest))
+        if self != Self::Sparkplug {
+            return None;
+        }
+
+        let (before_dot, after_dot) = name.split_once(dot)?;
+        let major = before_dot
+            .strip_prefix("spAv")
+            .or_else(|| before_dot.strip_prefix("spBv"))?;
+        let minor = after_dot.split(separator).next()?;
+        (is_number(major) && is_number(minor)).then_some((before_dot, after_dot))
     }
+}
+
+/// Decodes one of the [`ESCAPES`], given the text after its `%`. Returns the character and the text
+/// after the escape. A `%` that begins none of them stands for itself.
+fn unescape(after_percent: &str) -> (char, &str) {
+    for (plain, escape) in ESCAPES {
+        if let Some(after_escape) = after_percent.strip_prefix(&escape[1..]) {
+            return (plain, after_escape);
+        }
+    }
+    ('%', after_percent)
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }

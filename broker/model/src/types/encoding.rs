@@ -6,21 +6,28 @@ use warren_proto::buffer::Append;
 
 use super::short_str::{self, LEN_MAX, ShortStr};
 
-/// A decoding error.
+/// Why bytes cannot be decoded as properties, a field table or the fields of a method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
+    /// The input ends in the middle of a value.
     #[error("it ends too early")]
     Truncated,
+    /// The input continues after its last field.
     #[error("bytes are left over after its last field")]
     Trailing,
+    /// A short string is not valid UTF-8.
     #[error("Malformed UTF-8 in shortstr")]
     MalformedUtf8,
+    /// A field table has a value with this unknown type tag.
     #[error("unknown field type {0}")]
     UnknownFieldType(u8),
+    /// Tables and arrays are nested deeper than [`DEPTH_MAX`](super::table::DEPTH_MAX).
     #[error("tables are nested more than {} deep", super::table::DEPTH_MAX)]
     TooDeep,
+    /// A table has more than [`VALUES_MAX`](super::table::VALUES_MAX) values.
     #[error("a table has more than {} values", super::table::VALUES_MAX)]
     TooManyValues,
+    /// The property flags announce a second word of flags, which no property needs.
     #[error("unknown property flags")]
     UnknownFlags,
 }
@@ -33,32 +40,37 @@ impl From<short_str::Error> for Error {
     }
 }
 
-/// A position in a buffer. Each read checks what is left first.
+/// Reads elementary types from a buffer, front to back. Every read is bounds-checked.
 pub struct Reader<'a> {
     source: &'a Bytes,
-    at: usize,
+    /// The offset in `source` of the next byte to read; at most `end`.
+    position: usize,
     /// The offset at which reading must stop, exclusive; at most `source.len()`.
     end: usize,
-    bits: u8,
-    /// The next bit's mask; 0 if the next bit starts a new octet.
-    bit: u8,
+    /// The octet from which consecutive bit fields are being read.
+    bit_octet: u8,
+    /// Selects the next bit in `bit_octet`; 0 if the next bit starts a new octet.
+    bit_mask: u8,
+    /// Whether a table may have at most [`VALUES_MAX`](super::table::VALUES_MAX) values.
     pub(super) limits_tables: bool,
 }
 
 impl<'a> Reader<'a> {
+    /// Creates a reader for all of `source`. It accepts tables with any number of values.
     #[inline]
     pub fn new(source: &'a Bytes) -> Self {
         Self {
             source,
-            at: 0,
+            position: 0,
             end: source.len(),
-            bits: 0,
-            bit: 0,
+            bit_octet: 0,
+            bit_mask: 0,
             limits_tables: false,
         }
     }
 
-    /// A reader that gives up on a table after [`VALUES_MAX`](super::table::VALUES_MAX) values.
+    /// Creates a reader that refuses a table with more than
+    /// [`VALUES_MAX`](super::table::VALUES_MAX) values.
     pub fn limited(source: &'a Bytes) -> Self {
         Self {
             limits_tables: true,
@@ -66,16 +78,23 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// The offset of the next byte to read, from the start of the buffer.
     #[inline]
-    pub fn at(&self) -> usize {
-        self.at
+    pub fn position(&self) -> usize {
+        self.position
     }
 
+    /// Whether all bytes have been read.
     #[inline]
     pub fn is_at_end(&self) -> bool {
-        self.at == self.end
+        self.position == self.end
     }
 
+    /// Checks that all bytes have been read.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Trailing`] if some are left.
     #[inline]
     pub fn finish(&self) -> Result<(), Error> {
         if self.is_at_end() {
@@ -86,17 +105,24 @@ impl<'a> Reader<'a> {
     }
 
     /// Skips the next `len` bytes and returns the offset at which they start.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Truncated`] if fewer bytes are left.
     #[inline]
     pub fn skip(&mut self, len: usize) -> Result<usize, Error> {
-        self.bit = 0;
-        if len > self.end - self.at {
+        // Any other field ends a run of bit fields.
+        self.bit_mask = 0;
+        if len > self.end - self.position {
             return Err(Error::Truncated);
         }
-        let start = self.at;
-        self.at += len;
+
+        let start = self.position;
+        self.position += len;
         Ok(start)
     }
 
+    /// Reads the next `N` bytes.
     #[inline]
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
         let start = self.skip(N)?;
@@ -105,38 +131,64 @@ impl<'a> Reader<'a> {
         Ok(array)
     }
 
+    /// Reads an 8-bit integer.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Truncated`] if the input ends first.
     #[inline]
     pub fn octet(&mut self) -> Result<u8, Error> {
         self.array().map(u8::from_be_bytes)
     }
 
+    /// Reads a big-endian 16-bit integer.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Truncated`] if the input ends first.
     #[inline]
     pub fn short(&mut self) -> Result<u16, Error> {
         self.array().map(u16::from_be_bytes)
     }
 
+    /// Reads a big-endian 32-bit integer.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Truncated`] if the input ends first.
     #[inline]
     pub fn long(&mut self) -> Result<u32, Error> {
         self.array().map(u32::from_be_bytes)
     }
 
+    /// Reads a big-endian 64-bit integer.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Truncated`] if the input ends first.
     #[inline]
     pub fn long_long(&mut self) -> Result<u64, Error> {
         self.array().map(u64::from_be_bytes)
     }
 
     /// Reads one bit. Consecutive bits share an octet, the first in its lowest bit.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Truncated`] if the input ends first.
     #[inline]
     pub fn bit(&mut self) -> Result<bool, Error> {
-        if self.bit == 0 {
-            self.bits = self.octet()?;
-            self.bit = 1;
+        if self.bit_mask == 0 {
+            self.bit_octet = self.octet()?;
+            self.bit_mask = 1;
         }
-        let set = self.bits & self.bit != 0;
-        self.bit <<= 1;
-        Ok(set)
+
+        let is_set = self.bit_octet & self.bit_mask != 0;
+        self.bit_mask <<= 1;
+        Ok(is_set)
     }
 
+    /// Reads the next `len` bytes without copying them.
     #[inline]
     fn slice(&mut self, len: usize) -> Result<Bytes, Error> {
         let start = self.skip(len)?;
@@ -144,17 +196,31 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a short string without validating its UTF-8.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Truncated`] if the input ends first.
     #[inline]
     pub fn short_bytes(&mut self) -> Result<Bytes, Error> {
         let len = self.octet()?;
         self.slice(len.into())
     }
 
+    /// Reads a short string: a one-octet length and that many bytes of UTF-8.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Truncated`] or [`Error::MalformedUtf8`].
     #[inline]
     pub fn short_str(&mut self) -> Result<ShortStr, Error> {
         Ok(ShortStr::try_from(self.short_bytes()?)?)
     }
 
+    /// Reads a long string: a four-octet length and that many bytes, which need not be UTF-8.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Truncated`] if the input ends first.
     #[inline]
     pub fn long_str(&mut self) -> Result<Bytes, Error> {
         let len = self.long()?;
@@ -162,12 +228,21 @@ impl<'a> Reader<'a> {
     }
 
     /// Skips a short string without validating its UTF-8.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Truncated`] if the input ends first.
     pub fn skip_short_str(&mut self) -> Result<(), Error> {
         let len = self.octet()?;
-        self.skip(len.into()).map(drop)
+        self.skip(len.into())?;
+        Ok(())
     }
 
-    /// Moves past a short string that must be UTF-8.
+    /// Skips a short string and checks that it is UTF-8.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Truncated`] or [`Error::MalformedUtf8`].
     pub fn check_short_str(&mut self) -> Result<(), Error> {
         let len = usize::from(self.octet()?);
         let start = self.skip(len)?;
@@ -179,14 +254,18 @@ impl<'a> Reader<'a> {
 
     /// Reads a four-octet length and returns a reader for that many following bytes. `self` skips
     /// these bytes.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Truncated`] if fewer bytes are left than the length says.
     pub fn nested(&mut self) -> Result<Self, Error> {
         let len = self.long()? as usize;
-        let at = self.skip(len)?;
+        let start = self.skip(len)?;
         Ok(Self {
-            at,
-            end: at + len,
-            bits: 0,
-            bit: 0,
+            position: start,
+            end: start + len,
+            bit_octet: 0,
+            bit_mask: 0,
             ..*self
         })
     }
@@ -201,6 +280,11 @@ pub fn put_short_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
+/// Appends a long string: a four-octet length and the bytes.
+///
+/// # Panics
+///
+/// If `bytes` has 4 GiB or more.
 pub fn put_long_bytes(out: &mut BytesMut, bytes: &[u8]) {
     let len = u32::try_from(bytes.len()).expect("no string is built near four gigabytes");
     out.put_u32(len);

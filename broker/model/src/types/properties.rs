@@ -38,11 +38,15 @@ mod flag {
 /// they matter only to clients, some of which put raw bytes into a correlation id.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PropertySummary {
+    /// Whether the message is transient (1) or persistent (2).
     pub delivery_mode: Option<u8>,
+    /// The message's priority in a priority queue; higher is delivered first.
     pub priority: Option<u8>,
     /// The message's TTL in milliseconds as a decimal number; not validated here.
     pub expiration: Option<ShortStr>,
+    /// The name of the queue to which a reply should be sent.
     pub reply_to: Option<ShortStr>,
+    /// The user that the publisher claims to be; not compared with its login here.
     pub user_id: Option<ShortStr>,
     /// A well-formed encoded table, including its length prefix. [`Table::decode`] accepts it.
     pub headers: Option<Bytes>,
@@ -50,16 +54,20 @@ pub struct PropertySummary {
 
 /// Validates a message's properties and extracts those that the broker uses, in one pass without
 /// decoding tables.
+///
+/// # Errors
+///
+/// If the properties are malformed, or if `expiration`, `reply_to` or `user_id` is not UTF-8.
 pub fn peek_properties(properties: &Bytes) -> Result<PropertySummary, Error> {
     let mut summary = PropertySummary::default();
-    walk(properties, |flag, at| {
+    visit_properties(properties, |flag, range| {
         match flag {
-            flag::HEADERS => summary.headers = Some(properties.slice(at)),
-            flag::DELIVERY_MODE => summary.delivery_mode = properties.get(at.start).copied(),
-            flag::PRIORITY => summary.priority = properties.get(at.start).copied(),
-            flag::EXPIRATION => summary.expiration = Some(short_str(properties, at)?),
-            flag::REPLY_TO => summary.reply_to = Some(short_str(properties, at)?),
-            flag::USER_ID => summary.user_id = Some(short_str(properties, at)?),
+            flag::HEADERS => summary.headers = Some(properties.slice(range)),
+            flag::DELIVERY_MODE => summary.delivery_mode = properties.get(range.start).copied(),
+            flag::PRIORITY => summary.priority = properties.get(range.start).copied(),
+            flag::EXPIRATION => summary.expiration = Some(short_str(properties, range)?),
+            flag::REPLY_TO => summary.reply_to = Some(short_str(properties, range)?),
+            flag::USER_ID => summary.user_id = Some(short_str(properties, range)?),
             _ => {}
         }
         Ok(())
@@ -69,6 +77,10 @@ pub fn peek_properties(properties: &Bytes) -> Result<PropertySummary, Error> {
 
 /// Replaces the headers (`None` removes them) and, unless `keep_expiration`, removes the
 /// expiration, as dead-lettering requires. All other properties are copied byte for byte.
+///
+/// # Errors
+///
+/// If `properties` are malformed.
 pub fn with_headers(
     properties: &Bytes,
     headers: Option<&Table>,
@@ -76,90 +88,125 @@ pub fn with_headers(
 ) -> Result<Bytes, Error> {
     let mut out = BytesMut::with_capacity(properties.len());
     let mut flags = 0;
-    // The new headers are written once, right after the properties that precede them.
-    let mut headers = headers;
-    let mut put_headers = |out: &mut BytesMut, flags: &mut u16| {
-        if let Some(table) = headers.take() {
-            *flags |= flag::HEADERS;
-            table.encode(out);
-        }
-    };
+    // A placeholder for the flags, which are known only at the end.
     out.put_u16(0);
-    walk(properties, |flag, at| {
-        if flag <= flag::HEADERS {
-            put_headers(&mut out, &mut flags);
+
+    let mut unwritten_headers = headers;
+    if headers.is_some() {
+        flags |= flag::HEADERS;
+    }
+    visit_properties(properties, |flag, range| {
+        // Properties come in the order of descending flags, and the new headers must keep it.
+        if flag <= flag::HEADERS
+            && let Some(table) = unwritten_headers
+        {
+            table.encode(&mut out);
+            unwritten_headers = None;
         }
-        if flag != flag::HEADERS && (flag != flag::EXPIRATION || keep_expiration) {
+
+        let is_removed = flag == flag::HEADERS || (flag == flag::EXPIRATION && !keep_expiration);
+        if !is_removed {
             flags |= flag;
-            out.put_slice(&properties[at]);
+            out.put_slice(&properties[range]);
         }
         Ok(())
     })?;
-    put_headers(&mut out, &mut flags);
+    if let Some(table) = unwritten_headers {
+        table.encode(&mut out);
+    }
+
     out[..2].copy_from_slice(&flags.to_be_bytes());
     Ok(out.freeze())
 }
 
-/// Takes the properties that are present in `replacements` from there, and removes the user id
-/// unless `keep_user_id`. All other properties are copied byte for byte.
+/// Overrides encoded `properties` with those that are present in `replacements`, and removes the
+/// user id unless `keep_user_id`. All other properties are copied byte for byte.
+///
+/// # Errors
+///
+/// If `properties` or `replacements` are malformed.
 pub fn with_replaced(
     properties: &Bytes,
     replacements: &Bytes,
     keep_user_id: bool,
 ) -> Result<Bytes, Error> {
+    // The encoded value of each property, in the order of the flags; empty if it is absent.
     let mut values: [&[u8]; 16] = [&[]; 16];
     let mut flags = 0;
     for encoded in [properties, replacements] {
-        walk(encoded, |flag, at| {
+        visit_properties(encoded, |flag, range| {
             if flag != flag::USER_ID || keep_user_id {
                 flags |= flag;
-                values[flag.leading_zeros() as usize] = &encoded[at];
+                values[flag.leading_zeros() as usize] = &encoded[range];
             }
             Ok(())
         })?;
     }
+
     let mut out = BytesMut::with_capacity(properties.len() + replacements.len());
     out.put_u16(flags);
-    values.into_iter().for_each(|value| out.put_slice(value));
+    for value in values {
+        out.put_slice(value);
+    }
     Ok(out.freeze())
 }
 
 /// Replaces reply-to, if it is present. All other properties are copied byte for byte.
+///
+/// # Errors
+///
+/// If `properties` are malformed.
 pub fn with_reply_to(properties: &Bytes, reply_to: &str) -> Result<Bytes, Error> {
-    let mut found = None;
-    walk(properties, |flag, at| {
+    let mut old_range = None;
+    visit_properties(properties, |flag, range| {
         if flag == flag::REPLY_TO {
-            found = Some(at);
+            old_range = Some(range);
         }
         Ok(())
     })?;
-    let Some(at) = found else {
+    let Some(old_range) = old_range else {
         return Ok(properties.clone());
     };
+
     let reply_to = ShortStr::cut(reply_to);
-    let mut out = BytesMut::with_capacity(properties.len() - at.len() + 1 + reply_to.len());
-    out.put_slice(&properties[..at.start]);
+    let mut out = BytesMut::with_capacity(properties.len() - old_range.len() + 1 + reply_to.len());
+    out.put_slice(&properties[..old_range.start]);
     encoding::put_short_bytes(&mut out, reply_to.as_bytes());
-    out.put_slice(&properties[at.end..]);
+    out.put_slice(&properties[old_range.end..]);
     Ok(out.freeze())
 }
 
-/// The message id and the correlation id, which need not be UTF-8.
-pub fn raw_ids(properties: &Bytes) -> [Option<&[u8]>; 2] {
-    let mut ids = [None; 2];
-    let walked = walk(properties, |flag, at| {
-        if matches!(flag, flag::MESSAGE_ID | flag::CORRELATION_ID) {
-            ids[usize::from(flag == flag::CORRELATION_ID)] =
-                Some(&properties[at.start + 1..at.end]);
+/// A message's ids as its publisher has sent them. They need not be UTF-8.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RawIds<'a> {
+    /// The bytes of the property `message_id`.
+    pub message_id: Option<&'a [u8]>,
+    /// The bytes of the property `correlation_id`.
+    pub correlation_id: Option<&'a [u8]>,
+}
+
+/// Finds the message id and the correlation id in encoded properties. Malformed properties have
+/// neither.
+pub fn raw_ids(properties: &Bytes) -> RawIds<'_> {
+    let mut ids = RawIds::default();
+    let result = visit_properties(properties, |flag, range| {
+        let after_length = range.start + 1..range.end;
+        match flag {
+            flag::MESSAGE_ID => ids.message_id = Some(&properties[after_length]),
+            flag::CORRELATION_ID => ids.correlation_id = Some(&properties[after_length]),
+            _ => {}
         }
         Ok(())
     });
-    walked.map_or([None; 2], |()| ids)
+    match result {
+        Ok(()) => ids,
+        Err(_) => RawIds::default(),
+    }
 }
 
-/// Calls `visit` for each present property, with its flag and its byte range, including any length
-/// prefix.
-fn walk(
+/// Validates encoded properties, and calls `visit` for each one that is present, with its flag and
+/// its byte range, including any length prefix.
+fn visit_properties(
     properties: &Bytes,
     mut visit: impl FnMut(u16, Range<usize>) -> Result<(), Error>,
 ) -> Result<(), Error> {
@@ -169,28 +216,36 @@ fn walk(
         return Err(Error::UnknownFlags);
     }
     flags &= !flag::UNUSED;
+
     while flags != 0 {
+        // The property with the highest remaining flag comes next.
         let flag = 1 << flags.ilog2();
         flags &= !flag;
-        let start = reader.at();
+
+        let start = reader.position();
         match flag {
             flag::HEADERS => table::check(&mut reader)?,
-            flag::DELIVERY_MODE | flag::PRIORITY => drop(reader.octet()?),
-            flag::TIMESTAMP => drop(reader.long_long()?),
+            flag::DELIVERY_MODE | flag::PRIORITY => {
+                reader.octet()?;
+            }
+            flag::TIMESTAMP => {
+                reader.long_long()?;
+            }
             _ => reader.skip_short_str()?,
         }
-        visit(flag, start..reader.at())?;
+        visit(flag, start..reader.position())?;
     }
     reader.finish()
 }
 
-fn short_str(properties: &Bytes, at: Range<usize>) -> Result<ShortStr, Error> {
-    Ok(ShortStr::try_from(short_bytes(properties, at))?)
+/// The short string that is encoded in `range`. Fails if it is not UTF-8.
+fn short_str(properties: &Bytes, range: Range<usize>) -> Result<ShortStr, Error> {
+    Ok(ShortStr::try_from(short_bytes(properties, range))?)
 }
 
-/// The contents of the short string in the byte range `at`, without its length octet.
-fn short_bytes(properties: &Bytes, at: Range<usize>) -> Bytes {
-    properties.slice(at.start + 1..at.end)
+/// The contents of the short string that is encoded in `range`, without its length octet.
+fn short_bytes(properties: &Bytes, range: Range<usize>) -> Bytes {
+    properties.slice(range.start + 1..range.end)
 }
 
 /// All properties of a message, decoded: for display, and for the few callers that need all of
@@ -201,46 +256,62 @@ fn short_bytes(properties: &Bytes, at: Range<usize>) -> Bytes {
 /// original bytes and never by re-encoding this struct.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Properties {
+    /// The MIME type of the body.
     pub content_type: Option<ShortStr>,
+    /// The MIME content encoding of the body, such as `gzip`.
     pub content_encoding: Option<ShortStr>,
+    /// The application's headers, by which some exchanges route.
     pub headers: Option<Table>,
     /// Whether the message is transient (1) or persistent (2).
     pub delivery_mode: Option<u8>,
+    /// The message's priority in a priority queue; higher is delivered first.
     pub priority: Option<u8>,
+    /// The application's id that matches a reply with its request.
     pub correlation_id: Option<ShortStr>,
+    /// The name of the queue to which a reply should be sent.
     pub reply_to: Option<ShortStr>,
+    /// The message's TTL in milliseconds, as a decimal number.
     pub expiration: Option<ShortStr>,
+    /// The application's id of the message.
     pub message_id: Option<ShortStr>,
     /// The message's timestamp, in seconds since 1970.
     pub timestamp: Option<u64>,
-    /// The property `type`.
+    /// The property `type`: the application's name for this kind of message.
     pub kind: Option<ShortStr>,
+    /// The user who has published the message.
     pub user_id: Option<ShortStr>,
+    /// The name of the application that has published the message.
     pub app_id: Option<ShortStr>,
+    /// Reserved in AMQP 0-9-1. The broker only passes it on.
     pub cluster_id: Option<ShortStr>,
 }
 
 impl Properties {
-    /// Decodes the property flags and values. Trailing bytes are an error.
+    /// Decodes the property flags and values.
+    ///
+    /// # Errors
+    ///
+    /// If the properties are malformed or followed by other bytes, or if `expiration`, `reply_to`
+    /// or `user_id` is not UTF-8.
     pub fn decode(bytes: &Bytes) -> Result<Self, Error> {
         let mut properties = Self::default();
-        walk(bytes, |flag, at| {
-            let lossy = |at| Some(ShortStr::lossy(short_bytes(bytes, at)));
+        visit_properties(bytes, |flag, range| {
+            let lossy = |range| Some(ShortStr::lossy(short_bytes(bytes, range)));
             match flag {
-                flag::CONTENT_TYPE => properties.content_type = lossy(at),
-                flag::CONTENT_ENCODING => properties.content_encoding = lossy(at),
-                flag::HEADERS => properties.headers = Some(Table::decode(&bytes.slice(at))?),
-                flag::DELIVERY_MODE => properties.delivery_mode = bytes.get(at.start).copied(),
-                flag::PRIORITY => properties.priority = bytes.get(at.start).copied(),
-                flag::CORRELATION_ID => properties.correlation_id = lossy(at),
-                flag::REPLY_TO => properties.reply_to = Some(short_str(bytes, at)?),
-                flag::EXPIRATION => properties.expiration = Some(short_str(bytes, at)?),
-                flag::MESSAGE_ID => properties.message_id = lossy(at),
-                flag::TIMESTAMP => properties.timestamp = (&bytes[at]).try_get_u64().ok(),
-                flag::KIND => properties.kind = lossy(at),
-                flag::USER_ID => properties.user_id = Some(short_str(bytes, at)?),
-                flag::APP_ID => properties.app_id = lossy(at),
-                flag::CLUSTER_ID => properties.cluster_id = lossy(at),
+                flag::CONTENT_TYPE => properties.content_type = lossy(range),
+                flag::CONTENT_ENCODING => properties.content_encoding = lossy(range),
+                flag::HEADERS => properties.headers = Some(Table::decode(&bytes.slice(range))?),
+                flag::DELIVERY_MODE => properties.delivery_mode = bytes.get(range.start).copied(),
+                flag::PRIORITY => properties.priority = bytes.get(range.start).copied(),
+                flag::CORRELATION_ID => properties.correlation_id = lossy(range),
+                flag::REPLY_TO => properties.reply_to = Some(short_str(bytes, range)?),
+                flag::EXPIRATION => properties.expiration = Some(short_str(bytes, range)?),
+                flag::MESSAGE_ID => properties.message_id = lossy(range),
+                flag::TIMESTAMP => properties.timestamp = (&bytes[range]).try_get_u64().ok(),
+                flag::KIND => properties.kind = lossy(range),
+                flag::USER_ID => properties.user_id = Some(short_str(bytes, range)?),
+                flag::APP_ID => properties.app_id = lossy(range),
+                flag::CLUSTER_ID => properties.cluster_id = lossy(range),
                 _ => {}
             }
             Ok(())
@@ -251,64 +322,62 @@ impl Properties {
     /// Removes the largest headers until the encoded properties have at most `len_max` bytes.
     pub fn shrink_to(&mut self, len_max: usize) {
         let mut excess = self.to_bytes().len().saturating_sub(len_max);
-        let Some(Table(headers)) = self.headers.as_mut().filter(|_| excess > 0) else {
+        if excess == 0 {
+            return;
+        }
+        let Some(Table(headers)) = &mut self.headers else {
             return;
         };
+
         let mut scratch = BytesMut::new();
-        let mut len = |(name, value): &(ShortStr, table::Value)| {
+        let mut encoded_len = |(name, value): &(ShortStr, table::Value)| {
             scratch.clear();
             value.encode(&mut scratch);
             1 + name.len() + scratch.len()
         };
-        headers.sort_by_cached_key(&mut len);
-        while let Some(largest) = headers.pop_if(|_| excess > 0) {
-            excess = excess.saturating_sub(len(&largest));
+        headers.sort_by_cached_key(&mut encoded_len);
+        while excess > 0 {
+            let Some(largest) = headers.pop() else {
+                break;
+            };
+            excess = excess.saturating_sub(encoded_len(&largest));
         }
     }
 
-    /// Appends flags and values.
+    /// Appends the property flags and then the values of the properties that are present.
     pub fn encode(&self, out: &mut BytesMut) {
         let start = out.len();
+        // A placeholder for the flags, which are known only at the end.
         out.put_u16(0);
+
         let mut flags = 0;
-        let mut put = |flag, string: &Option<ShortStr>, out: &mut BytesMut| {
-            if let Some(string) = string {
-                flags |= flag;
-                encoding::put_short_bytes(out, string.as_bytes());
-            }
-        };
-        put(flag::CONTENT_TYPE, &self.content_type, out);
-        put(flag::CONTENT_ENCODING, &self.content_encoding, out);
+        flags |= put_string(out, flag::CONTENT_TYPE, &self.content_type);
+        flags |= put_string(out, flag::CONTENT_ENCODING, &self.content_encoding);
         if let Some(table) = &self.headers {
+            flags |= flag::HEADERS;
             table.encode(out);
         }
-        if let Some(octet) = self.delivery_mode {
-            out.put_u8(octet);
+        if let Some(mode) = self.delivery_mode {
+            flags |= flag::DELIVERY_MODE;
+            out.put_u8(mode);
         }
-        if let Some(octet) = self.priority {
-            out.put_u8(octet);
+        if let Some(priority) = self.priority {
+            flags |= flag::PRIORITY;
+            out.put_u8(priority);
         }
-        put(flag::CORRELATION_ID, &self.correlation_id, out);
-        put(flag::REPLY_TO, &self.reply_to, out);
-        put(flag::EXPIRATION, &self.expiration, out);
-        put(flag::MESSAGE_ID, &self.message_id, out);
+        flags |= put_string(out, flag::CORRELATION_ID, &self.correlation_id);
+        flags |= put_string(out, flag::REPLY_TO, &self.reply_to);
+        flags |= put_string(out, flag::EXPIRATION, &self.expiration);
+        flags |= put_string(out, flag::MESSAGE_ID, &self.message_id);
         if let Some(seconds) = self.timestamp {
+            flags |= flag::TIMESTAMP;
             out.put_u64(seconds);
         }
-        put(flag::KIND, &self.kind, out);
-        put(flag::USER_ID, &self.user_id, out);
-        put(flag::APP_ID, &self.app_id, out);
-        put(flag::CLUSTER_ID, &self.cluster_id, out);
-        for (flag, is_present) in [
-            (flag::HEADERS, self.headers.is_some()),
-            (flag::DELIVERY_MODE, self.delivery_mode.is_some()),
-            (flag::PRIORITY, self.priority.is_some()),
-            (flag::TIMESTAMP, self.timestamp.is_some()),
-        ] {
-            if is_present {
-                flags |= flag;
-            }
-        }
+        flags |= put_string(out, flag::KIND, &self.kind);
+        flags |= put_string(out, flag::USER_ID, &self.user_id);
+        flags |= put_string(out, flag::APP_ID, &self.app_id);
+        flags |= put_string(out, flag::CLUSTER_ID, &self.cluster_id);
+
         out[start..start + 2].copy_from_slice(&flags.to_be_bytes());
     }
 
@@ -318,4 +387,14 @@ impl Properties {
         self.encode(&mut out);
         out.freeze()
     }
+}
+
+/// Appends a string property if it is present. Returns the flag to set: `flag`, or 0 if the
+/// property is absent.
+fn put_string(out: &mut BytesMut, flag: u16, property: &Option<ShortStr>) -> u16 {
+    let Some(string) = property else {
+        return 0;
+    };
+    encoding::put_short_bytes(out, string.as_bytes());
+    flag
 }

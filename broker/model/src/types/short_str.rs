@@ -24,19 +24,26 @@ pub struct ShortStr(Bytes);
 /// Why the input is not a valid short string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
+    /// The input has this many bytes, which is more than [`LEN_MAX`].
     #[error("{0} bytes do not fit a short string of at most 255")]
     TooLong(usize),
+    /// The input is not valid UTF-8.
     #[error("Malformed UTF-8 in shortstr")]
     MalformedUtf8,
 }
 
 impl ShortStr {
+    /// The empty string. It needs no allocation.
     #[inline]
     pub const fn empty() -> Self {
         Self(Bytes::new())
     }
 
-    /// Copies `text` into a short string. Fails if it is longer than 255 bytes.
+    /// Copies `text` into a short string.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::TooLong`] if `text` has more than 255 bytes.
     pub fn new(text: &str) -> Result<Self, Error> {
         check_len(text.len())?;
         Ok(Self(Bytes::copy_from_slice(text.as_bytes())))
@@ -55,27 +62,32 @@ impl ShortStr {
         }
     }
 
+    /// The text. Validates the UTF-8 again, so prefer [`ShortStr::as_bytes`] for each message.
     #[inline]
     pub fn as_str(&self) -> &str {
         // Every constructor has validated the UTF-8, so the conversion cannot fail.
         std::str::from_utf8(&self.0).unwrap_or_default()
     }
 
+    /// The UTF-8 bytes of the text.
     #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
+    /// Converts the string to its UTF-8 bytes without copying them.
     #[inline]
     pub fn into_bytes(self) -> Bytes {
         self.0
     }
 
+    /// The length in bytes.
     #[inline]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
+    /// Whether the string has no bytes.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

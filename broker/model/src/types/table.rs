@@ -52,11 +52,11 @@ impl PackedTable {
 
 impl From<&Table> for PackedTable {
     fn from(table: &Table) -> Self {
-        Self(if table.is_empty() {
-            Bytes::new()
+        if table.is_empty() {
+            Self(Bytes::new())
         } else {
-            table.to_bytes()
-        })
+            Self(table.to_bytes())
+        }
     }
 }
 
@@ -69,38 +69,59 @@ impl PartialEq for PackedTable {
 /// A field's value. Floats are compared by their bits, so a NaN equals itself.
 #[derive(Debug, Clone)]
 pub enum Value {
+    /// A boolean.
     Bool(bool),
+    /// A signed 8-bit integer.
     I8(i8),
+    /// An unsigned 8-bit integer.
     U8(u8),
+    /// A signed 16-bit integer.
     I16(i16),
+    /// An unsigned 16-bit integer.
     U16(u16),
+    /// A signed 32-bit integer.
     I32(i32),
+    /// An unsigned 32-bit integer.
     U32(u32),
     /// A signed 64-bit integer. Written with the type tag `l`; the tag `L` is read as well.
     I64(i64),
+    /// A single-precision floating-point number.
     F32(f32),
+    /// A double-precision floating-point number.
     F64(f64),
     /// `value` divided by ten to the power `scale`.
     Decimal {
+        /// The number of decimal places.
         scale: u8,
+        /// The digits, without the decimal point.
         value: u32,
     },
+    /// A string of any length. It need not be UTF-8.
     LongStr(Bytes),
+    /// A list of values, which may have different types.
     Array(Vec<Value>),
     /// Seconds since 1970.
     Timestamp(u64),
+    /// A nested table.
     Table(Table),
+    /// Binary data.
     ByteArray(Bytes),
+    /// The absence of a value, like JSON's `null`.
     Void,
 }
 
 impl Table {
+    /// Creates an empty table.
     #[inline]
     pub const fn new() -> Self {
         Self(Vec::new())
     }
 
-    /// Decodes a table with its four-octet length prefix. Trailing bytes are an error.
+    /// Decodes a table with its four-octet length prefix.
+    ///
+    /// # Errors
+    ///
+    /// If the table is malformed, nested too deep, or followed by other bytes.
     pub fn decode(bytes: &Bytes) -> Result<Self, Error> {
         let mut reader = Reader::new(bytes);
         let table = Self::read(&mut reader)?;
@@ -108,13 +129,22 @@ impl Table {
         Ok(table)
     }
 
-    /// Decodes up to [`VALUES_MAX`] values in fields without a length prefix, as in the response of
-    /// `AMQPLAIN`.
+    /// Decodes the fields of a table that has no length prefix, as in the response of `AMQPLAIN`.
+    ///
+    /// # Errors
+    ///
+    /// If the fields are malformed, nested too deep, or have more than [`VALUES_MAX`] values.
     pub fn decode_fields(bytes: &Bytes) -> Result<Self, Error> {
         let mut values_left = VALUES_MAX;
         read_fields(Reader::new(bytes), DEPTH_MAX, &mut values_left)
     }
 
+    /// Reads a table with its four-octet length prefix, and moves `reader` past it.
+    ///
+    /// # Errors
+    ///
+    /// If the table is malformed, nested too deep, or has too many values for a
+    /// [limited](Reader::limited) reader.
     pub fn read(reader: &mut Reader<'_>) -> Result<Self, Error> {
         let mut values_left = if reader.limits_tables {
             VALUES_MAX
@@ -141,40 +171,50 @@ impl Table {
         out.freeze()
     }
 
-    /// The first field of that name.
+    /// The value of the first field called `name`.
     pub fn get(&self, name: &str) -> Option<&Value> {
         self.0
             .iter()
-            .find(|(own, _)| own == name)
+            .find(|(field_name, _)| field_name == name)
             .map(|(_, value)| value)
     }
 
+    /// Whether the table has a field called `name`.
     pub fn contains(&self, name: &str) -> bool {
         self.get(name).is_some()
     }
 
-    /// Replaces the first field of that name, or appends one.
+    /// Sets the value of the first field called `name`, or appends a field if there is none.
     pub fn insert(&mut self, name: impl Into<ShortStr>, value: impl Into<Value>) {
         let name = name.into();
-        match self.0.iter_mut().find(|(own, _)| *own == name) {
-            Some(field) => field.1 = value.into(),
+        match self
+            .0
+            .iter_mut()
+            .find(|(field_name, _)| *field_name == name)
+        {
+            Some((_, old_value)) => *old_value = value.into(),
             None => self.0.push((name, value.into())),
         }
     }
 
-    /// Removes every field of that name and returns the first.
+    /// Removes every field called `name`, and returns the value of the first.
     pub fn remove(&mut self, name: &str) -> Option<Value> {
-        let at = self.0.iter().position(|(own, _)| own == name)?;
-        let (_, value) = self.0.remove(at);
-        self.0.retain(|(own, _)| own != name);
+        let index = self
+            .0
+            .iter()
+            .position(|(field_name, _)| field_name == name)?;
+        let (_, value) = self.0.remove(index);
+        self.0.retain(|(field_name, _)| field_name != name);
         Some(value)
     }
 
+    /// Iterates over the names and values, in their order.
     #[inline]
     pub fn iter(&self) -> std::slice::Iter<'_, (ShortStr, Value)> {
         self.0.iter()
     }
 
+    /// The number of fields, without those of nested tables.
     #[inline]
     pub fn len(&self) -> usize {
         self.0.len()
@@ -185,6 +225,7 @@ impl Table {
         self.0.iter().map(|(_, value)| value.count()).sum()
     }
 
+    /// Whether the table has no fields.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -203,7 +244,7 @@ impl Table {
     /// The fields, stably sorted by name.
     fn sorted(&self) -> Vec<&(ShortStr, Value)> {
         let mut fields: Vec<_> = self.0.iter().collect();
-        fields.sort_by(|one, other| one.0.cmp(&other.0));
+        fields.sort_by(|(one, _), (other, _)| one.cmp(other));
         fields
     }
 }
@@ -277,6 +318,7 @@ impl Value {
         }
     }
 
+    /// The boolean, if the value is one.
     pub fn as_bool(&self) -> Option<bool> {
         match *self {
             Self::Bool(value) => Some(value),
@@ -284,6 +326,7 @@ impl Value {
         }
     }
 
+    /// The nested table, if the value is one.
     pub fn as_table(&self) -> Option<&Table> {
         match self {
             Self::Table(table) => Some(table),
@@ -291,6 +334,7 @@ impl Value {
         }
     }
 
+    /// The elements, if the value is an array.
     pub fn as_array(&self) -> Option<&[Value]> {
         match self {
             Self::Array(values) => Some(values),
@@ -300,12 +344,12 @@ impl Value {
 
     /// Counts this value and those nested in it.
     fn count(&self) -> usize {
-        let inside = match self {
+        let nested_count = match self {
             Self::Array(values) => values.iter().map(Self::count).sum(),
             Self::Table(table) => table.count_values(),
             _ => 0,
         };
-        1 + inside
+        1 + nested_count
     }
 
     /// Deep-copies the value, so that storing it does not keep the whole read buffer alive.
@@ -338,15 +382,19 @@ impl Value {
                 out.put_u32(*value);
             }
             Self::LongStr(bytes) | Self::ByteArray(bytes) => encoding::put_long_bytes(out, bytes),
-            Self::Array(values) => {
-                put_length_prefixed(out, |out| values.iter().for_each(|value| value.encode(out)))
-            }
+            Self::Array(values) => put_length_prefixed(out, |out| {
+                for value in values {
+                    value.encode(out);
+                }
+            }),
             Self::Timestamp(seconds) => out.put_u64(*seconds),
             Self::Table(table) => table.encode(out),
             Self::Void => {}
         }
     }
 
+    /// Reads a type tag and its value. The value may nest `depth_left` more levels. It and each
+    /// nested value count against `values_left`.
     fn read(
         reader: &mut Reader<'_>,
         depth_left: usize,
@@ -387,6 +435,8 @@ impl Value {
     }
 }
 
+/// Reads names and values until `reader` is at its end. The table itself takes one level of
+/// `depth_left`.
 fn read_fields(
     mut reader: Reader<'_>,
     depth_left: usize,
@@ -395,10 +445,9 @@ fn read_fields(
     let depth_left = depth_left.checked_sub(1).ok_or(Error::TooDeep)?;
     let mut fields = Vec::new();
     while !reader.is_at_end() {
-        fields.push((
-            reader.short_str()?,
-            Value::read(&mut reader, depth_left, values_left)?,
-        ));
+        let name = reader.short_str()?;
+        let value = Value::read(&mut reader, depth_left, values_left)?;
+        fields.push((name, value));
     }
     Ok(Table(fields))
 }
@@ -408,6 +457,7 @@ pub(super) fn check(reader: &mut Reader<'_>) -> Result<(), Error> {
     check_fields(reader.nested()?, DEPTH_MAX)
 }
 
+/// Validates names and values until `reader` is at its end, as [`read_fields`] would read them.
 fn check_fields(mut reader: Reader<'_>, depth_left: usize) -> Result<(), Error> {
     let depth_left = depth_left.checked_sub(1).ok_or(Error::TooDeep)?;
     while !reader.is_at_end() {
@@ -417,6 +467,8 @@ fn check_fields(mut reader: Reader<'_>, depth_left: usize) -> Result<(), Error> 
     Ok(())
 }
 
+/// Validates a type tag and its value, and moves `reader` past them. The tags are those of
+/// [`Value::tag`].
 fn check_value(reader: &mut Reader<'_>, depth_left: usize) -> Result<(), Error> {
     let len = match reader.octet()? {
         b'V' => 0,
@@ -437,7 +489,8 @@ fn check_value(reader: &mut Reader<'_>, depth_left: usize) -> Result<(), Error> 
         }
         other => return Err(Error::UnknownFieldType(other)),
     };
-    reader.skip(len).map(drop)
+    reader.skip(len)?;
+    Ok(())
 }
 
 /// Appends the output of `fill` with a four-octet length prefix.
@@ -451,19 +504,19 @@ fn put_length_prefixed(out: &mut BytesMut, fill: impl FnOnce(&mut BytesMut)) {
 
 impl PartialEq for Table {
     fn eq(&self, other: &Self) -> bool {
+        if self.len() != other.len() {
+            return false;
+        }
+
         // Compare each value only once. Comparing in order and then again sorted would take time
         // exponential in the nesting depth.
-        self.0.len() == other.0.len()
-            && if self
-                .0
-                .iter()
-                .zip(&other.0)
-                .all(|(one, other)| one.0 == other.0)
-            {
-                self.0 == other.0
-            } else {
-                self.sorted() == other.sorted()
-            }
+        let mut field_pairs = self.iter().zip(other);
+        let has_same_order = field_pairs.all(|((name, _), (other_name, _))| name == other_name);
+        if has_same_order {
+            self.0 == other.0
+        } else {
+            self.sorted() == other.sorted()
+        }
     }
 }
 
@@ -515,9 +568,13 @@ impl Ord for Value {
             (Self::I64(one), Self::I64(other)) => one.cmp(other),
             (Self::F32(one), Self::F32(other)) => one.to_bits().cmp(&other.to_bits()),
             (Self::F64(one), Self::F64(other)) => one.to_bits().cmp(&other.to_bits()),
-            (Self::Decimal { scale: a, value: b }, Self::Decimal { scale: c, value: d }) => {
-                (a, b).cmp(&(c, d))
-            }
+            (
+                Self::Decimal { scale, value },
+                Self::Decimal {
+                    scale: other_scale,
+                    value: other_value,
+                },
+            ) => (scale, value).cmp(&(other_scale, other_value)),
             (Self::LongStr(one), Self::LongStr(other)) => one.cmp(other),
             (Self::ByteArray(one), Self::ByteArray(other)) => one.cmp(other),
             (Self::Array(one), Self::Array(other)) => one.cmp(other),
@@ -543,6 +600,7 @@ impl<'a> IntoIterator for &'a Table {
     }
 }
 
+/// Implements `From<T> for Value` for each listed type, with the given conversion.
 macro_rules! value_from {
     ($($from:ty => |$value:ident| $to:expr;)*) => {$(
         impl From<$from> for Value {

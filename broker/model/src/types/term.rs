@@ -14,9 +14,9 @@ pub fn text(value: &Value) -> String {
 /// Formats a value as an Erlang term.
 pub fn print(value: &Value) -> String {
     match value {
-        Value::Bool(yes) => yes.to_string(),
-        Value::F32(n) => format!("{n:?}"),
-        Value::F64(n) => format!("{n:?}"),
+        Value::Bool(boolean) => boolean.to_string(),
+        Value::F32(number) => format!("{number:?}"),
+        Value::F64(number) => format!("{number:?}"),
         Value::Decimal { scale, value } => format!("{{{scale},{value}}}"),
         Value::LongStr(text) | Value::ByteArray(text) if text.is_empty() => "<<>>".to_owned(),
         Value::LongStr(text) | Value::ByteArray(text) => {
@@ -32,10 +32,10 @@ pub fn print(value: &Value) -> String {
             format!("[{}]", terms.join(","))
         }
         Value::Table(table) => {
-            let field = |(name, value): &(ShortStr, Value)| {
+            let print_field = |(name, value): &(ShortStr, Value)| {
                 format!("{{<<\"{name}\">>,{},{}}}", value.type_name(), print(value))
             };
-            let terms: Vec<_> = table.iter().map(field).collect();
+            let terms: Vec<_> = table.iter().map(print_field).collect();
             format!("[{}]", terms.join(","))
         }
         integer => integer

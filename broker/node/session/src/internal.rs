@@ -59,7 +59,7 @@ pub struct Received {
 impl Received {
     /// The message's properties and body.
     pub fn content(&self) -> Content<'_> {
-        Content::of(&self.delivery, self.kind, None).expect("the ledger has read it")
+        Content::from_delivery(&self.delivery, self.kind, None).expect("the ledger has read it")
     }
 }
 

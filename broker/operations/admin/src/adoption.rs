@@ -25,7 +25,8 @@ impl Admin {
             durable: true,
             auto_delete: false,
             exclusive_owner: None,
-            arguments: arguments::from_json(&fields).map_err(Failure::invalid)?,
+            arguments: arguments::from_json(&fields)
+                .map_err(|error| Failure::invalid(error.to_string()))?,
             placement: self.stored_placement(group, is_forced)?,
         };
         if !(1..=usize::from(u8::MAX)).contains(&declare.name.len())

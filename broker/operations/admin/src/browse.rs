@@ -22,7 +22,7 @@ use warren_directory::contain::contain;
 use warren_directory::directory::Inbound;
 use warren_machines::base::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
 use warren_model::message::Message;
-use warren_model::message::format::own_sections;
+use warren_model::message::format::native_sections;
 use warren_model::types::{Properties, Table, Value};
 use warren_proto::record::Stored;
 use warren_session::internal::Received;
@@ -101,7 +101,7 @@ impl Contents {
     /// such as the subject.
     fn sections(&self) -> &[u8] {
         match Stored::decode(&self.stored) {
-            Ok(stored) if own_sections(&stored).is_some() => stored.properties,
+            Ok(stored) if native_sections(&stored).is_some() => stored.properties,
             _ => &[],
         }
     }

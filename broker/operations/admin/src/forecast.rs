@@ -143,7 +143,8 @@ impl Admin {
             Failure::invalid,
         );
         let keys = [request.text("routing_key")?];
-        let headers = from_json(&request.object("headers")?).map_err(wrong)?;
+        let headers =
+            from_json(&request.object("headers")?).map_err(|error| wrong(error.to_string()))?;
         let properties = Properties {
             headers: Some(headers.clone()),
             ..Properties::default()

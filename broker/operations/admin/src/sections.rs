@@ -5,13 +5,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::{Bytes, BytesMut};
 use serde_json::{Map, Value as Json, json};
-use warren_model::amqp10::convert::urn;
+use warren_model::amqp10::convert::uuid_to_urn;
 use warren_model::amqp10::sections::{
     APPLICATION_PROPERTIES, DATA, FOOTER, HEADER, MESSAGE_ANNOTATIONS, PROPERTIES, Property,
     SEQUENCE, VALUE,
 };
 use warren_model::amqp10::{Value, Writer};
-use warren_model::message::format::own_sections;
+use warren_model::message::format::native_sections;
 use warren_model::types::short_str::cut_to;
 use warren_proto::record::Stored;
 
@@ -23,7 +23,7 @@ const DECODED_MAX: usize = 64 << 10;
 /// protocol. `value` has a body that is not data. Of one with more than `len_max` bytes, only the
 /// start of a string is shown.
 pub fn to_json(payload: &[u8], len_max: usize) -> Option<Json> {
-    let sections = own_sections(&Stored::decode(payload).ok()?)?;
+    let sections = native_sections(&Stored::decode(payload).ok()?)?;
     let (header, body, len_max) = (sections.header(), sections.body, len_max.min(DECODED_MAX));
     let mut left = DECODED_MAX;
     let mut decode = |value: Value<'_>| match value {
@@ -78,7 +78,7 @@ pub(super) fn show(value: Value<'_>) -> Json {
         Value::F64(number) => number.into(),
         Value::Timestamp(time_ms) => time_ms.into(),
         Value::Char(code) => json!(char::from_u32(code)),
-        Value::Uuid(bytes) => urn(bytes).into(),
+        Value::Uuid(bytes) => uuid_to_urn(bytes).into(),
         Value::Decimal(bytes) => BASE64.encode(bytes).into(),
         Value::Binary(bytes) => {
             str::from_utf8(bytes).map_or_else(|_| BASE64.encode(bytes).into(), Json::from)

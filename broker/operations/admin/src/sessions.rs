@@ -84,7 +84,7 @@ fn outgoing(link: &LinkInfo) -> Json {
         "queue_name": link.queue.as_ref().map_or("", |queue| queue.as_str()),
         "send_settled": link.is_settled == Some(true),
         "max_message_size": link.max_message_size.map_or_else(|| json!("unlimited"), Json::from),
-        "filter": Value::of(&link.filter).pairs().take(FILTER_VALUES_MAX).filter_map(filter).collect::<Json>(),
+        "filter": Value::from_trusted(&link.filter).pairs().take(FILTER_VALUES_MAX).filter_map(filter).collect::<Json>(),
         "delivery_count": link.delivery_count,
         "credit": link.credit,
         "consumer_timeout": link.has_timed_out,

@@ -117,7 +117,8 @@ impl Api {
     /// Converts the `arguments` field of a request to declare or bind into an AMQP table, and
     /// checks its size.
     fn arguments(&self, fields: &Fields) -> Result<Table, Response> {
-        let arguments = from_json(&fields.object("arguments")?).map_err(Response::bad_request)?;
+        let arguments = from_json(&fields.object("arguments")?)
+            .map_err(|error| Response::bad_request(error.to_string()))?;
         client::check_arguments(&arguments, self.limits())?;
         Ok(arguments)
     }

@@ -102,7 +102,7 @@ pub(super) async fn search(
 pub(super) fn try_match(pattern: &Pattern, name: &str) -> Option<bool> {
     pattern
         .try_match(name, MATCH_STEPS_MAX)
-        .map(|(is_match, _)| is_match)
+        .map(|result| result.is_match)
 }
 
 /// Keeps the items that match the client's regular expression in `parameter`. Yields to other

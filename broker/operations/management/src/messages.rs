@@ -121,7 +121,10 @@ fn properties(fields: &Fields) -> Result<Properties, Response> {
     };
     let headers = match fields.get("headers") {
         None => None,
-        Some(_) => Some(from_json(&fields.object("headers")?).map_err(Response::bad_request)?),
+        Some(_) => Some(
+            from_json(&fields.object("headers")?)
+                .map_err(|error| Response::bad_request(error.to_string()))?,
+        ),
     };
     Ok(Properties {
         content_type: text("content_type")?,

@@ -588,7 +588,7 @@ impl Channel {
         let message = Message {
             exchange: address.exchange.as_str().into(),
             routing_key: address.routing_key.as_str().into(),
-            head: Head::of_properties(properties, summary).map_err(Refusal::from)?,
+            head: Head::from_properties(properties, summary).map_err(Refusal::from)?,
             body: body.into(),
             is_mandatory: address.mandatory,
             is_settled: false,

@@ -259,7 +259,7 @@ impl Connection {
             let offered = session.greeting().mechanisms;
             let names =
                 Writer::collect(|out| out.symbols(offered.into_iter().map(Mechanism::name)));
-            let mechanisms = Value::of(&names);
+            let mechanisms = Value::from_trusted(&names);
             self.client.send(0, &SaslMechanisms { mechanisms });
         }
     }
@@ -388,8 +388,8 @@ impl Connection {
             max_frame_size: Some(limits.frame_max),
             channel_max: Some(self.channel_max),
             idle_time_out: Some(u32::from(limits.heartbeat_s) * 500),
-            offered_capabilities: Value::of(&capabilities),
-            properties: Value::of(&properties),
+            offered_capabilities: Value::from_trusted(&capabilities),
+            properties: Value::from_trusted(&properties),
             ..Open::default()
         };
         self.client.send(0, &open);

@@ -288,13 +288,20 @@ impl Call {
             (Ok(_), _) => "204",
         };
         let none = Value::Null;
-        let properties = [none, none, none, status.into(), none, Value::of(&self.id)];
+        let properties = [
+            none,
+            none,
+            none,
+            status.into(),
+            none,
+            Value::from_trusted(&self.id),
+        ];
         let message = Writer::collect(|out| {
             out.described(PROPERTIES)
                 .list(|list| properties.into_iter().for_each(|field| list.put(field)));
             out.described(APPLICATION_PROPERTIES)
                 .map(|map| map.string_key("http:response").put("1.1"));
-            out.described(VALUE).put(Value::of(&body));
+            out.described(VALUE).put(Value::from_trusted(&body));
         });
         Ok(message.freeze())
     }

@@ -172,7 +172,7 @@ pub struct Options {
 impl Options {
     /// `None` if the byte is invalid in version 5.
     pub fn from_byte(byte: u8) -> Option<Self> {
-        let qos = Qos::of(byte & 3)?;
+        let qos = Qos::from_level(byte & 3)?;
         let retain_handling = byte >> 4;
         (retain_handling <= 2).then_some(Self {
             qos,

@@ -75,7 +75,7 @@ impl Handout {
         Self {
             number: delivery.seq,
             previous: delivery.delivery_id,
-            qos: Qos::of(flags as u8 & 3).unwrap_or_default(),
+            qos: Qos::from_level(flags as u8 & 3).unwrap_or_default(),
             is_repeat: flags & 4 != 0,
             is_id_doubtful: flags & 8 != 0,
             retained_for: (flags >> 4).checked_sub(1).map(|id| id as u32),

@@ -413,7 +413,7 @@ pub(crate) async fn attempt_exchange(run: &Run, dial: Dial<'_>, link: &Link) -> 
     let upstream_uri = bindings.upstream_uri.clone();
     let upstream_cluster = bindings.upstream_cluster.clone();
     // The upstream's exchange may be a fanout, which lets everything through.
-    let filter = HopFilter::of(&bindings.inner_arguments());
+    let filter = HopFilter::from_arguments(&bindings.inner_arguments());
     let edit = |message: &mut Message| {
         let mut hop = Table::new();
         hop.insert("uri", upstream_uri.shown.clone());

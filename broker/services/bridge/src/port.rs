@@ -250,7 +250,8 @@ impl Message {
         };
 
         let mut hasher = Sha256::new_with_prefix(stable.to_bytes());
-        for id in raw_ids(&self.properties) {
+        let ids = raw_ids(&self.properties);
+        for id in [ids.message_id, ids.correlation_id] {
             let id = id.unwrap_or_default();
             hasher.update((id.len() as u64).to_le_bytes());
             hasher.update(id);

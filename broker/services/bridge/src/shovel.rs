@@ -150,7 +150,7 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
                 rewind_if_gone(run, shovel, &error);
                 // A queue of another type would keep the stream from being declared again or
                 // restored.
-                if Kind::of(&shovel.source.queue_arguments) != Kind::Stream {
+                if Kind::from_arguments(&shovel.source.queue_arguments) != Kind::Stream {
                     return Err(error);
                 }
             }
@@ -180,7 +180,7 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
         None => {
             nature == Nature::Stream
                 || shovel.consumer_arguments.contains(STREAM_OFFSET)
-                || Kind::of(&shovel.source.queue_arguments) == Kind::Stream
+                || Kind::from_arguments(&shovel.source.queue_arguments) == Kind::Stream
         }
     };
     let mut arguments = shovel.consumer_arguments.clone();

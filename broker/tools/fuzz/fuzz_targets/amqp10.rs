@@ -62,15 +62,15 @@ fn performative(mut body: &[u8]) {
 }
 
 fn value(data: &[u8]) {
-    let value = Value::of(data);
+    let value = Value::from_trusted(data);
     let table = convert::to_table(value);
     assert_eq!(Table::decode(&table.to_bytes()).as_ref(), Ok(&table));
     let map = Writer::collect(|out| convert::put_table(out, &table));
-    Value::of(&map)
+    Value::from_trusted(&map)
         .check()
         .expect("a converted table is well-formed");
     assert_eq!(
-        Value::of(&Writer::collect(|out| out.put(value))).check(),
+        Value::from_trusted(&Writer::collect(|out| out.put(value))).check(),
         value.check()
     );
     let merged = merge_annotations(&[], data);
@@ -87,7 +87,7 @@ fn message(bytes: &Bytes) {
     let head = delivered
         .strip_suffix(sent.body.0)
         .expect("the body is unchanged");
-    let received = Sections::of(head, &[]);
+    let received = Sections::from_trusted(head, &[]);
     assert_eq!(received.properties, sent.properties);
     assert_eq!(received.application_properties, sent.application_properties);
 }
@@ -114,6 +114,6 @@ fn deliver(format: Format, properties: &[u8], body: Bytes) -> BytesMut {
 
 fn filters(encoded: &[u8]) {
     if let Some(filters) = Expressions::parse(encoded) {
-        filters.matches(&Sections::of(FILTERED, &[]), Some(4), 1, &mut 0);
+        filters.matches(&Sections::from_trusted(FILTERED, &[]), Some(4), 1, &mut 0);
     }
 }

@@ -78,7 +78,7 @@ fn deliver(publish: &Publish) {
     .encode(&mut stored);
     let stored = stored.freeze();
     let content = Content::read(&stored, None).expect("a stored message is well-formed");
-    let outgoing = Outgoing::of(&content, Mapping::Plain, |_| 1);
+    let outgoing = Outgoing::from_content(&content, Mapping::Plain, |_| 1);
     assert_eq!(
         (&outgoing.forwarded, &outgoing.payload),
         (&properties.forwarded, payload)

@@ -44,9 +44,9 @@ fuzz_target!(|data: &[u8]| {
     }
     .encode(&mut payload);
     assert!(bundle::entries(&Stored::decode(&payload).expect("it was just encoded")).eq(entries));
-    for (nth, message, _) in bundle::messages(payload.freeze(), 0, usize::MAX) {
-        let content = Content::read(&message, None).expect("it is a publish payload");
-        assert!(nth < messages && content.decoded_properties().is_some());
+    for message in bundle::messages(payload.freeze(), 0, usize::MAX) {
+        let content = Content::read(&message.payload, None).expect("it is a publish payload");
+        assert!(message.nth < messages && content.decoded_properties().is_some());
         content.body();
         content.sections(&mut BytesMut::new());
     }

@@ -408,7 +408,7 @@ impl Options {
     }
 
     pub fn qos(&self) -> Qos {
-        Qos::of(self.qos).unwrap_or_default()
+        Qos::from_level(self.qos).unwrap_or_default()
     }
 
     pub fn is_stamped(&self) -> bool {

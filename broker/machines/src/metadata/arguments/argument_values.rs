@@ -267,7 +267,7 @@ pub(super) fn check_leader_locator(value: &Value, _: &Table) -> Result<(), Inval
 
 /// Accepts the key by which a queue forms message groups, unless the queue is a stream.
 pub(super) fn check_group_by(_: &Value, table: &Table) -> Result<(), InvalidValue> {
-    if Kind::of(table) == Kind::Stream {
+    if Kind::from_arguments(table) == Kind::Stream {
         return Err(InvalidValue::GroupsInStream);
     }
     let is_valid = text(table, GROUP_BY).is_some_and(|text| text.parse::<GroupBy>().is_ok());

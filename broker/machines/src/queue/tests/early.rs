@@ -8,7 +8,7 @@ use warren_proto::record::{Events, peek_read, system};
 
 use super::generate::config;
 use super::*;
-use crate::client::{Accepted, ChannelId, QueueClient, QueueNotice, RequestKind, Share};
+use crate::client::{Accepted, ChannelId, QueueClient, QueueNotice, ReaderShare, RequestKind};
 
 const CHANNEL: ChannelId = ChannelId {
     number: 1,
@@ -265,7 +265,7 @@ impl World {
         assert_eq!(sent, Ok(()));
         if let Some(request) = self.clients[who]
             .core
-            .take_resync(Share::of(0), self.meta.time_ms)
+            .take_resync(ReaderShare::for_readers(0), self.meta.time_ms)
         {
             self.machine.resync(&request, &mut effects);
             if let Some(preview) = &self.preview {

@@ -109,7 +109,7 @@ fn annotate(messages: impl IntoIterator<Item = u64>, key: &str, len: usize) -> q
 
 /// The sorted keys of a map, each with the length of its value.
 fn show(map: &[u8]) -> String {
-    let pairs = Value::of(map)
+    let pairs = Value::from_trusted(map)
         .pairs()
         .filter_map(|(key, value)| key.as_str().zip(value.as_str()));
     let mut pairs: Vec<_> = pairs

@@ -28,7 +28,7 @@ fn put_entries(out: &mut Writer<'_>, kind: &str, entries: &str) {
             ("binary", text) => out.put(text.as_bytes()),
             ("hex", text) => {
                 let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).expect("a number");
-                out.put(Value::of(
+                out.put(Value::from_trusted(
                     &(0..text.len()).step_by(2).map(byte).collect::<Vec<_>>(),
                 ));
             }
@@ -66,7 +66,7 @@ fn evaluate(filters: &[u8], given: &[(&str, &str)]) -> (bool, usize) {
         out.described(0x73)
             .list(|list| entries("properties").for_each(|text| put_entries(list, "", text)));
         out.described(0x74).map(|map| {
-            entries("application").for_each(|text| put_entries(map, "application", text))
+            entries("application").for_each(|text| put_entries(map, "application", text));
         });
         out.described(0x77).put(Value::Null);
     });
@@ -83,8 +83,8 @@ fn evaluate(filters: &[u8], given: &[(&str, &str)]) -> (bool, usize) {
 
 fn result(kind: &str, text: &str, given: &[(&str, &str)]) -> &'static str {
     let encoded = filter(kind, text);
-    assert_eq!(is_sql(Value::of(&encoded)), kind == "sql");
-    if !is_valid(Value::of(&encoded)) {
+    assert_eq!(is_sql(Value::from_trusted(&encoded)), kind == "sql");
+    if !is_valid(Value::from_trusted(&encoded)) {
         "invalid"
     } else if evaluate(&encoded, given).0 {
         "true"

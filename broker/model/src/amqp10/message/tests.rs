@@ -16,24 +16,24 @@ const URN: &str = "urn:uuid:0a0a0a0a-0a0a-0a0a-0a0a-0a0a0a0a0a0a";
 fn list(code: u8, fields: &[Value<'_>]) -> BytesMut {
     Writer::collect(|out| {
         out.described(code)
-            .list(|list| fields.iter().for_each(|field| list.put(*field)))
+            .list(|list| fields.iter().for_each(|field| list.put(*field)));
     })
 }
 
 fn annotations(entries: &[(&str, Value<'_>)]) -> BytesMut {
     let fill = |map: &mut Writer<'_>| {
-        entries
-            .iter()
-            .for_each(|(key, value)| map.symbol_key(key).put(*value))
+        for (key, value) in entries {
+            map.symbol_key(key).put(*value);
+        }
     };
     Writer::collect(|out| out.described(MESSAGE_ANNOTATIONS).map(fill))
 }
 
 fn application(entries: &[(&str, Value<'_>)]) -> BytesMut {
     let fill = |map: &mut Writer<'_>| {
-        entries
-            .iter()
-            .for_each(|(key, value)| map.string_key(key).put(*value))
+        for (key, value) in entries {
+            map.string_key(key).put(*value);
+        }
     };
     Writer::collect(|out| out.described(APPLICATION_PROPERTIES).map(fill))
 }
@@ -137,13 +137,17 @@ fn malformed_messages_are_refused() {
         |name, value: Value<'_>, text| check(&[&annotations(&[(name, value)]), DATA], text);
     annotated("a", Value::Null, "annotation key");
     annotated("x-cc", "a".into(), "not a list");
-    annotated("x-cc", Value::of(b"\xc0\x02\x01\x41"), "not a string");
+    annotated(
+        "x-cc",
+        Value::from_trusted(b"\xc0\x02\x01\x41"),
+        "not a string",
+    );
     annotated("x-a", Value::Binary(&vec![0; 1 << 20]), "1 MiB");
     check(
         &[&list(PROPERTIES, &vec![Value::Null; 70_000]), DATA],
         "65536 values",
     );
-    let nulls = Value::of(b"\xe0\x02\xff\x40");
+    let nulls = Value::from_trusted(b"\xe0\x02\xff\x40");
     check(&[&list(PROPERTIES, &[nulls; 100]), DATA], "more elements");
 }
 
@@ -302,7 +306,7 @@ fn what_the_other_protocol_cannot_carry_is_left_out() {
         ("large", large.as_str().into()),
         (&large[..256], true.into()),
         ("uuid", Value::Uuid([0; 16])),
-        ("CC", Value::of(b"\xc0\x04\x01\xa1\x01q")),
+        ("CC", Value::from_trusted(b"\xc0\x04\x01\xa1\x01q")),
         ("small", true.into()),
     ]);
     assert_eq!(
@@ -374,9 +378,8 @@ fn a_truncated_body_stays_readable() {
 fn an_encoded_body_cannot_forge_a_user_id() {
     let body = Writer::collect(|out| {
         out.described(0x73).list(|list| {
-            [Value::Null, Value::Binary(b"admin")]
-                .into_iter()
-                .for_each(|field| list.put(field))
+            list.put(Value::Null);
+            list.put(Value::Binary(b"admin"));
         });
         out.described(0x77).put("text");
     });
@@ -388,7 +391,7 @@ fn an_encoded_body_cannot_forge_a_user_id() {
         };
         let (head, _) = convert::to_sections(&outer.to_bytes(), &body);
         assert_eq!(
-            Sections::of(&head, &[]).property(Property::UserId),
+            Sections::from_trusted(&head, &[]).property(Property::UserId),
             Value::from(user.map(str::as_bytes))
         );
     }

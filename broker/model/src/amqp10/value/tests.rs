@@ -59,8 +59,9 @@ fn values_that_would_cost_more_than_their_bytes_are_refused() {
     // 255 elements of two bytes share a descriptor of 250.
     let described = [&b"\xf0\0\0\x03\0\0\0\0\xff\0\xa3\xfa"[..], &[0x60; 761]].concat();
     assert_eq!(checked(&described), Err(Error::TooMany));
-    let wrap =
-        |inner: BytesMut, _| Writer::collect(|out| out.list(|list| list.put(Value::of(&inner))));
+    let wrap = |inner: BytesMut, _| {
+        Writer::collect(|out| out.list(|list| list.put(Value::from_trusted(&inner))))
+    };
     assert_eq!(
         checked(&(0..DEPTH_MAX).fold(BytesMut::new(), wrap)),
         Err(Error::TooDeep)

@@ -68,7 +68,7 @@ fn payload(entries: &[(Vec<u8>, &str)]) -> Bytes {
 }
 
 fn bodies(payload: Bytes, from: u32) -> Vec<(u32, String)> {
-    let body = |(nth, payload, _): (u32, Bytes, usize)| {
+    let body = |UnbundledMessage { nth, payload, .. }| {
         let message = Message::read(&payload).expect("a publish payload");
         assert_eq!(message.stored.routing_key, b"s");
         (
@@ -82,7 +82,7 @@ fn bodies(payload: Bytes, from: u32) -> Vec<(u32, String)> {
 #[test]
 fn sub_entries_of_every_compression_are_unpacked() {
     let plain = [simple(&data("b")), simple(b"not AMQP")].concat();
-    for compression in 0..=COMPRESSION_MAX {
+    for compression in 0..=compression::ZSTANDARD {
         let packed = sub_entry(compression, 2, plain.len(), &compress(compression, &plain));
         let payload = payload(&[
             (simple(&data("a")), ""),
@@ -134,14 +134,14 @@ fn entries_keep_their_filter_values_when_the_first_ones_are_dropped() {
 
 proptest! {
     #[test]
-    fn damaged_data_are_never_fatal(compression in 0..=COMPRESSION_MAX, flips in any::<[(usize, u8); 3]>()) {
+    fn damaged_data_are_never_fatal(compression in 0..=compression::ZSTANDARD, flips in any::<[(usize, u8); 3]>()) {
         let plain = simple(&data(&"some text ".repeat(20))).repeat(3);
         let mut damaged = payload(&[(sub_entry(compression, 3, plain.len(), &compress(compression, &plain)), "x")]).to_vec();
         for (at, with) in flips {
             let at = 1 + at % (damaged.len() - 1);
             damaged[at] ^= with;
         }
-        for (_, message, _) in messages(damaged.into(), 0, usize::MAX) {
+        for UnbundledMessage { payload: message, .. } in messages(damaged.into(), 0, usize::MAX) {
             prop_assert!(Stored::decode(&message).is_ok());
         }
     }

@@ -20,16 +20,16 @@ const URN: &str = "urn:uuid:0a0a0a0a-0a0a-0a0a-0a0a-0a0a0a0a0a0a";
 
 fn forwarded(single: &[(u8, &[u8])], user: &[(&str, &str)]) -> Bytes {
     let mut out = Vec::new();
-    single
-        .iter()
-        .for_each(|(id, value)| put(&mut out, *id, &[value]));
-    user.iter().for_each(|(name, value)| {
+    for (id, value) in single {
+        put(&mut out, *id, &[value]);
+    }
+    for (name, value) in user {
         put(
             &mut out,
             USER_PROPERTY,
             &[name.as_bytes(), value.as_bytes()],
-        )
-    });
+        );
+    }
     out.into()
 }
 
@@ -86,7 +86,7 @@ fn from_mqtt(qos: Qos, expiry_s: Option<u32>, forwarded: Bytes) -> Bytes {
 
 fn from_091(properties: &types::Properties) -> Outgoing {
     let encoded = properties.to_bytes();
-    let head = Head::of_properties(encoded.clone(), peek_properties(&encoded).expect("valid"))
+    let head = Head::from_properties(encoded.clone(), peek_properties(&encoded).expect("valid"))
         .expect("valid");
     to_mqtt(&store(&head, "body".into(), &Annotations::default()))
 }
@@ -106,7 +106,7 @@ fn content(payload: &Bytes) -> Content<'_> {
 }
 
 fn to_mqtt(payload: &Bytes) -> Outgoing {
-    Outgoing::of(&content(payload), Mapping::Plain, |since_ms| {
+    Outgoing::from_content(&content(payload), Mapping::Plain, |since_ms| {
         NOW_MS.saturating_sub(since_ms)
     })
 }
@@ -162,7 +162,7 @@ fn nothing_is_lost_or_copied_between_mqtt_clients() {
         )[..],
     ];
     let payload = from_mqtt(Qos::AtLeastOnce, None, sent.concat().into());
-    let got = Outgoing::of(&content(&payload), Mapping::Plain, |_| {
+    let got = Outgoing::from_content(&content(&payload), Mapping::Plain, |_| {
         panic!("the message does not expire")
     });
     assert_eq!(
@@ -178,7 +178,7 @@ fn nothing_is_lost_or_copied_between_mqtt_clients() {
             .iter()
             .all(|part| payload.as_ptr_range().contains(&part.as_ptr()))
     );
-    assert!(publisher_of(&Stored::decode(&payload).expect("a message")).1);
+    assert!(publisher_of(&Stored::decode(&payload).expect("a message")).retain);
 }
 
 #[test]
@@ -299,7 +299,7 @@ fn amqp_10_gets_annotations_properties_and_one_data_section() {
             (id, Value::Symbol("a/b"))
         );
         let own = [("x-é".into(), "2".into()), ("b".into(), "3".into())];
-        assert_eq!(Vec::from_iter(got.application_properties.pairs()), own);
+        assert_eq!(got.application_properties.pairs().collect::<Vec<_>>(), own);
         assert_eq!((got.body.kind(), &*got.body.bytes()), (DATA, &b"body"[..]));
     }
 }
@@ -413,11 +413,14 @@ fn simple_values_of_amqp_10_become_user_properties() {
 
 #[test]
 fn very_many_user_properties_stay_within_the_limits_of_amqp() {
-    let names = Vec::from_iter((0..40_000).map(|number| number.to_string()));
+    let names: Vec<_> = (0..40_000).map(|number| number.to_string()).collect();
     let payload = from_mqtt(
         Qos::AtMostOnce,
         None,
-        forwarded(&[], &Vec::from_iter(names.iter().map(|name| (&**name, "")))),
+        forwarded(
+            &[],
+            &names.iter().map(|name| (&**name, "")).collect::<Vec<_>>(),
+        ),
     );
     assert!(Sections::read(&to_10(&payload)).is_ok());
     assert!(content(&payload).properties().len() <= crate::message::CONVERTED_LEN_MAX);

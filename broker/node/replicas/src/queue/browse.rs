@@ -86,7 +86,7 @@ pub(super) fn stream(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
             if offset <= from || span.len == 0 {
                 continue;
             }
-            for (nth, payload, cost) in bundle::messages(
+            for bundle::UnbundledMessage { nth, payload, cost } in bundle::messages(
                 span.payload(&payload),
                 from.saturating_sub(first) as u32,
                 usize::MAX,

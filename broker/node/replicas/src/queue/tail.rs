@@ -50,11 +50,11 @@ impl Tail {
         }
         let payloads = publishes(batches)
             .map(|(offset, len)| batches.slice(offset as usize..(offset + len) as usize));
-        for (_, message, _) in payloads
+        for message in payloads
             .flat_map(|payload| bundle::messages(payload, 0, SUB_ENTRY_BYTES_MAX))
             .take(sampler.budget(now_ms))
         {
-            sampler.push(&message, now_ms);
+            sampler.push(&message.payload, now_ms);
         }
     }
 

@@ -543,7 +543,7 @@ fn read_content(outgoing: &Outgoing) -> Result<(Head, Bytes), Refusal> {
             if wants_reply(&summary) {
                 return Err(no_reply_consumer());
             }
-            let head = Head::of_properties(properties.clone(), summary)?;
+            let head = Head::from_properties(properties.clone(), summary)?;
             (head, outgoing.body.clone())
         }
         None => {

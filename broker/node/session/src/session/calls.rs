@@ -169,7 +169,7 @@ impl Session {
             (Expect::Nothing, _) => {
                 self.queues
                     .client(group)
-                    .tell(&command, size, None, self.now_ms);
+                    .push_confirmable(&command, size, None, self.now_ms);
             }
             // The channel was dropped, so nobody would get the result.
             (_, None) => {}
@@ -189,7 +189,7 @@ impl Session {
                 let confirm = Some((channel, tag));
                 self.queues
                     .client(group)
-                    .tell(&command, size, confirm, self.now_ms);
+                    .push_confirmable(&command, size, confirm, self.now_ms);
             }
         }
     }
@@ -240,7 +240,7 @@ impl Session {
         let confirm = tag.map(|tag| (channel, tag));
         self.queues
             .client(store)
-            .tell(&command, payload.len(), confirm, self.now_ms);
+            .push_confirmable(&command, payload.len(), confirm, self.now_ms);
     }
 
     /// Counts messages from the inbox or the store for the statistics. `counts` has the numbers of

@@ -399,7 +399,7 @@ impl Session {
         if must_report && let Some(queue) = self.queues.existing_client(sent.group) {
             consumer.reported = consumer.sent;
             match consumer.kind {
-                Kind::Stream => queue.wrote(id),
+                Kind::Stream => queue.record_stream_write(id),
                 Kind::Classic | Kind::Quorum => {
                     queue.report_written(id, consumer.sent, self.now_ms);
                 }

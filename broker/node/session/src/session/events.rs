@@ -451,7 +451,7 @@ impl Session {
                 self.fail(Refusal::new(Reason::Forced, text));
                 None
             }
-            QueueNotice::Told(notice) => Some(Event::MachineNotice(notice)),
+            QueueNotice::Unsolicited(notice) => Some(Event::MachineNotice(notice)),
             QueueNotice::Reply(channel, RequestKind::Call(number), reply) => {
                 Some(Event::Replied(channel, number, Box::new(Ok(reply))))
             }

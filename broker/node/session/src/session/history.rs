@@ -273,7 +273,7 @@ impl Session {
         let input = RoutingInput {
             routing_keys: &[&routing_key],
             headers: properties.headers.as_ref(),
-            properties: &message.published(&delivery.payload),
+            properties: &message.published_properties(&delivery.payload),
             draw: self.random_number(),
             node: self.id.node,
             work: Work::default(),

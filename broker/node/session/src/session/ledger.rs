@@ -197,7 +197,7 @@ impl Session {
         let group = source.group;
         let kind = source.kind;
 
-        let content = match Content::of(&delivery, kind, sent_ms) {
+        let content = match Content::from_delivery(&delivery, kind, sent_ms) {
             Ok(content) => content,
             Err(error) => {
                 // Queues only store valid messages, so this is a bug of the node that wrote it.

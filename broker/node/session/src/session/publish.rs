@@ -13,7 +13,7 @@ use warren_machines::auth::{Question, Rights};
 use warren_machines::client::{ChannelId, NackCause};
 use warren_machines::metadata::{self, Access, Queue, Resource, Unroutable};
 use warren_model::exchange::{RoutingInput, Work};
-use warren_model::message::Copies;
+use warren_model::message::CarbonCopies;
 use warren_model::message::format::Head;
 use warren_proto::queue::{Annotations, DeduplicationKey};
 use warren_proto::record::Publish;
@@ -386,7 +386,7 @@ impl Session {
     fn route_with_copies(
         &mut self,
         message: &Message<'_>,
-        copies: &Copies,
+        copies: &CarbonCopies,
     ) -> Result<Targets, Refusal> {
         let exchange = &*message.exchange;
         // Each key costs a permission check and a lookup.

@@ -9,7 +9,7 @@ use rustc_hash::FxHashMap;
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::budget::HeldMemory;
 use warren_directory::directory::{FANOUT_WIDTH, NotSent};
-use warren_machines::client::{QueueClient, QueueNotice, Share};
+use warren_machines::client::{QueueClient, QueueNotice, ReaderShare};
 use warren_proto::queue::Resync;
 use warren_proto::record::{self, Delivery, Events, Outcome, Publish, SessionId};
 
@@ -95,7 +95,7 @@ impl OutputBacklog {
 
     /// Whether so much output waits that the consumers of streams must get no further credit.
     fn blocks_stream_credit(self) -> bool {
-        Share::is_over(self.bytes) || self.bytes >= self.max
+        ReaderShare::is_window_full(self.bytes) || self.bytes >= self.max
     }
 }
 
@@ -229,7 +229,7 @@ impl QueueEntry {
             let len = batch.len();
             let publishes = record::peek(&batch).publishes;
             if let Err(error) = sender.send(group, batch) {
-                self.client.not_sent(len);
+                self.client.undo_send(len);
                 return Err(error);
             }
             self.was_sent = true;
@@ -647,7 +647,7 @@ impl Queues {
             let Some(group) = self.behind.pop_front() else {
                 break;
             };
-            let share = Share::of(self.stream_consumers);
+            let share = ReaderShare::for_readers(self.stream_consumers);
             let client = self.existing_client(group);
             let request = client.and_then(|client| client.fetch_skipped(bytes_max, share, now_ms));
             if let Some(request) = request {
@@ -669,7 +669,7 @@ impl Queues {
             }
         }
 
-        let share = Share::of(self.stream_consumers);
+        let share = ReaderShare::for_readers(self.stream_consumers);
         for group in dirty.drain(..) {
             self.flush_queue(group, backlog, share, now_ms, sender);
         }
@@ -683,7 +683,7 @@ impl Queues {
         &mut self,
         group: GroupId,
         backlog: OutputBacklog,
-        share: Share,
+        share: ReaderShare,
         now_ms: u64,
         sender: &mut impl BatchSender,
     ) {

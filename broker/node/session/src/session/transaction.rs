@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 
 use warren_machines::client::ChannelId;
-use warren_model::message::Copies;
+use warren_model::message::CarbonCopies;
 use warren_proto::record::{NumberRange, Outcome};
 
 use super::ledger::PublishOutcome;
@@ -130,7 +130,7 @@ fn held_bytes(message: &Message<'_>, targets: &Targets) -> usize {
         .attributes
         .copies
         .as_ref()
-        .map_or(0, Copies::bytes);
+        .map_or(0, CarbonCopies::bytes);
     message_bytes + size_of_val(&*targets.groups) + key_bytes
 }
 

@@ -281,7 +281,7 @@ impl Channel {
                 map.symbol_key("supported-dist-modes").symbols(["move"]);
             });
         });
-        let node = Value::of(&node);
+        let node = Value::from_trusted(&node);
         let mut reply = Attach {
             snd_settle_mode: attach.snd_settle_mode,
             rcv_settle_mode: attach.rcv_settle_mode.or(Some(0)),

@@ -391,10 +391,12 @@ impl IncomingLink {
         let channel = id.number;
         let incoming = match Incoming::read(payload) {
             Ok(incoming) => incoming,
-            Err(Malformed::Decode(text)) => return Failure::link(DECODE_ERROR, text),
-            Err(Malformed::Field(text)) => {
+            Err(error @ Malformed::Decode(_)) => {
+                return Failure::link(DECODE_ERROR, error.to_string());
+            }
+            Err(error @ (Malformed::UserId | Malformed::CarbonCopies(_))) => {
                 delivery.settle(client, channel, State::RELEASED);
-                return Failure::link(INVALID_FIELD, text);
+                return Failure::link(INVALID_FIELD, error.to_string());
             }
         };
         if let Value::Binary(user) = incoming.sections.property(Property::UserId)
@@ -496,7 +498,7 @@ fn settle_refused(client: &mut Client, channel: u16, id: u32, cause: NackCause) 
             map.symbol_key("reason").put(Value::Symbol(reason));
         });
     });
-    let info = Value::of(&info);
+    let info = Value::from_trusted(&info);
     let error = Some(Error {
         info,
         ..fault.error()
@@ -571,7 +573,7 @@ impl Channel {
                         out.map(|map| map.symbol_key("delivery-tag").put(Value::Binary(&link.tag)));
                     }
                 });
-                self.detach_with(client, handle, &fault, Value::of(&info));
+                self.detach_with(client, handle, &fault, Value::from_trusted(&info));
             }
             Err(Failure::Channel(fault)) => return Err(fault),
             Err(Failure::Undecided) => {}

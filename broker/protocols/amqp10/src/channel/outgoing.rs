@@ -239,7 +239,7 @@ impl OutgoingLink {
             link_credit: Some(self.credit),
             available: answer.available,
             drain: answer.drain,
-            properties: Value::of(&properties),
+            properties: Value::from_trusted(&properties),
             ..Flow::default()
         };
         windows.send_flow(client, flow);

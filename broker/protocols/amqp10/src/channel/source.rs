@@ -181,13 +181,13 @@ pub(super) fn send_attach(
         } else {
             "move"
         }));
-        source.filter = Value::of(filter);
+        source.filter = Value::from_trusted(filter);
         source.default_outcome = Some(State::RELEASED);
         if source.outcomes.is_null() {
-            source.outcomes = Value::of(&outcomes);
+            source.outcomes = Value::from_trusted(&outcomes);
         }
         if *kind == Kind::Stream {
-            reply.offered_capabilities = Value::of(&filters);
+            reply.offered_capabilities = Value::from_trusted(&filters);
         }
     }
     client.send(channel, &reply);

@@ -215,7 +215,7 @@ impl<'a> Reader<'a> {
             has(0x80) || !has(0x40) || self.version == Version::V5,
             "CONNECT has a password, but no user name",
         )?;
-        let qos = Qos::of(flags >> 3 & 3).ok_or_else(|| malformed("the will has QoS 3"))?;
+        let qos = Qos::from_level(flags >> 3 & 3).ok_or_else(|| malformed("the will has QoS 3"))?;
         // The will and the password are copied, so that they do not keep the socket's read buffer
         // in memory.
         let will = |reader: &mut Self| -> Result<Publish> {
@@ -268,7 +268,7 @@ impl<'a> Reader<'a> {
     /// Reads all but the payload.
     fn publish(&mut self, flags: u8) -> Result<Publish> {
         let topic = self.topic()?.to_owned();
-        let qos = Qos::of(flags >> 1 & 3).unwrap_or_default();
+        let qos = Qos::from_level(flags >> 1 & 3).unwrap_or_default();
         let id = if qos == Qos::AtMostOnce {
             0
         } else {

@@ -221,7 +221,7 @@ fn publishes() -> impl Strategy<Value = Publish> {
         .prop_map(
             |(topic, level, [retain, dup], id, properties, len)| Publish {
                 topic,
-                qos: Qos::of(level).expect("a QoS"),
+                qos: Qos::from_level(level).expect("a QoS"),
                 retain,
                 dup: dup && level > 0,
                 id: if level > 0 { id } else { 0 },

@@ -313,7 +313,7 @@ impl Connection {
             .ok()
             .filter(|key| !key.is_empty())?;
         let topics = self.settings().topics;
-        let outgoing = Outgoing::of(&content, topics, self.session.limits().age_ms);
+        let outgoing = Outgoing::from_content(&content, topics, self.session.limits().age_ms);
         let source = match message {
             Waiting::Queued(it) => Some(
                 self.subscriptions

@@ -31,7 +31,7 @@ fn filter_of(bind: &Bind) -> Filter {
     };
     let options = Options {
         qos: number("qos")
-            .and_then(|level| Qos::of(level.try_into().ok()?))
+            .and_then(|level| Qos::from_level(level.try_into().ok()?))
             .unwrap_or(of_queue),
         no_local: flag("no-local"),
         retain_as_published: flag("retain-as-published"),

@@ -171,7 +171,7 @@ impl Messages {
         }
         for SavedCopy { client_id, qos } in &saved.copies {
             let id = ClientId::from(client_id.as_str());
-            let qos = Qos::of(*qos as u8).unwrap_or_default();
+            let qos = Qos::from_level(*qos as u8).unwrap_or_default();
             // The client may have got a message with QoS 0 already.
             let Some(mut client) = (qos > Qos::AtMostOnce).then(|| store.take(&id)).flatten()
             else {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use warren_machines::base::snapshot::{Error, NUMBER_MAX, Reader, Writer, ensure};
 use warren_machines::base::{Base, Effect, Leaving, LogRef, Reason, Route, Stats};
 use warren_model::mqtt::Qos;
-use warren_model::mqtt::message::publisher_of;
+use warren_model::mqtt::message::{Publisher, publisher_of};
 use warren_model::name::{ClientId, RoutingKey};
 use warren_proto::record::{Exit, Stored};
 
@@ -61,7 +61,11 @@ pub(super) struct Summary {
 
 impl Summary {
     pub(super) fn of(message: &Stored<'_>) -> Self {
-        let (qos, retain, publisher) = publisher_of(message);
+        let Publisher {
+            qos,
+            retain,
+            client_id: publisher,
+        } = publisher_of(message);
         Self {
             key: RoutingKey::from(&*String::from_utf8_lossy(message.routing_key)),
             qos,

@@ -113,7 +113,7 @@ fn push_own(batch: &mut BatchWriter, words: &[&str]) {
     let key = key.or_else(|| option(words, "key"));
     let properties = &Properties::default();
     let qos = option(words, "qos")
-        .and_then(Qos::of)
+        .and_then(Qos::from_level)
         .unwrap_or(Qos::ExactlyOnce);
     let head = Incoming {
         qos,

@@ -144,7 +144,7 @@ impl Connection {
         let message = Message {
             exchange: exchange.as_str().into(),
             routing_key: key.as_str().into(),
-            head: Head::of_properties(properties, summary).map_err(Refusal::from)?,
+            head: Head::from_properties(properties, summary).map_err(Refusal::from)?,
             body: Cow::Borrowed(std::slice::from_ref(&outgoing.body)),
             is_mandatory: false,
             is_settled: false,

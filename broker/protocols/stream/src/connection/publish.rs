@@ -228,8 +228,10 @@ impl Connection {
         let plain_max = self.settings.sub_entry_bytes_max.min(size_max as usize);
         while let Some((publishing_id, entry)) = entries.next() {
             let too_large = (entry.encoded.len() as u64 - 4 > size_max)
-                .then_some("a message is larger than amqp.message_size_max");
-            if let Some(reason) = too_large.or_else(|| entry.check(plain_max).err()) {
+                .then(|| "a message is larger than amqp.message_size_max".to_owned());
+            if let Some(reason) =
+                too_large.or_else(|| entry.check(plain_max).err().map(|error| error.to_string()))
+            {
                 if is_named {
                     // If only the publisher ended, its client would repeat the same message for
                     // ever.

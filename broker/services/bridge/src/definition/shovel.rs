@@ -148,7 +148,7 @@ impl Address {
         }
         let arguments = &address.queue_arguments;
         if let Err(Refusal::InvalidArgument { key, term, .. }) =
-            validate(Kind::of(arguments), "", "", arguments)
+            validate(Kind::from_arguments(arguments), "", "", arguments)
         {
             fields
                 .faults

@@ -119,7 +119,7 @@ fn message_of(received: &Received, queue: Option<&Queue>) -> Message {
             Cow::Owned(properties) => properties.into(),
         },
         body: content.body(),
-        sections: content.own_sections(),
+        sections: content.native_sections(),
         is_repeat: delivery.redelivered,
         origin: queue.map(|queue| {
             Origin::forwarded(queue.source_number(queue.recovery_epoch()), delivery.seq)

@@ -247,8 +247,8 @@ fn any_pair(left: &[String], right: &[String], test: impl Fn(&str, &str) -> Outc
 fn is_match(text: &str, expression: &str) -> Outcome {
     let pattern = Pattern::new(expression)
         .map_err(|error| Refused(format!("invalid regular expression: {error}")))?;
-    let (is_match, _) = pattern
+    let result = pattern
         .try_match(text, usize::MAX)
         .ok_or_else(|| Refused("the match takes too long".into()))?;
-    Ok(is_match)
+    Ok(result.is_match)
 }

@@ -77,7 +77,7 @@ impl Routed {
             let mut arrival = RoutingInput {
                 routing_keys: &keys,
                 headers: headers.as_ref(),
-                properties: &outgoing.message.published(payload),
+                properties: &outgoing.message.published_properties(payload),
                 draw: pseudo_random(queue.group, origin.id),
                 work: Work::default(),
                 node,

@@ -7,7 +7,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use warren_cluster::machine::Meta;
 use warren_machines::base::{Arguments, Config, Kind, Rules as _};
-use warren_machines::client::{Accepted, ChannelId, QueueClient, QueueNotice, RequestKind, Share};
+use warren_machines::client::{
+    Accepted, ChannelId, QueueClient, QueueNotice, ReaderShare, RequestKind,
+};
 use warren_model::types::{Properties, Table, Value};
 use warren_proto::queue;
 use warren_proto::queue::{StreamFrom, stream_from::At};
@@ -211,8 +213,13 @@ impl World {
         self.client.seal(self.now_ms);
         self.client.tick(self.now_ms, 1 << 40, &mut Vec::new());
         self.client.place_readers(|| self.follower.is_some());
-        let request = self.client.take_resync(Share::of(1), self.now_ms);
-        let mut request = request.or_else(|| self.client.take_credit(Share::of(1), self.now_ms));
+        let request = self
+            .client
+            .take_resync(ReaderShare::for_readers(1), self.now_ms);
+        let mut request = request.or_else(|| {
+            self.client
+                .take_credit(ReaderShare::for_readers(1), self.now_ms)
+        });
         if let (Some(local), Some(follower)) = (
             request.as_mut().and_then(Resync::take_local),
             &mut self.follower,
@@ -287,7 +294,7 @@ impl World {
                     assert!(self.matches(delivery.seq));
                     self.got.push(delivery.seq);
                     self.unsettled += 1;
-                    self.client.wrote(3);
+                    self.client.record_stream_write(3);
                     assert!(
                         self.unsettled <= self.prefetch || self.got.len() as u64 <= self.upto_max,
                         "over its credit"
@@ -576,7 +583,7 @@ fn messages_before_the_start_time_are_skipped() {
     client.apply(&events, 1, &mut Vec::new());
     client.finish(&events, 1, &mut Vec::new());
     let request = client
-        .take_credit(Share::of(1), 1)
+        .take_credit(ReaderShare::for_readers(1), 1)
         .expect("it has credit to give");
     world.readers.on_resync(&request, &world.log.machine);
     let mut offsets = Vec::new();
@@ -752,7 +759,7 @@ fn the_readers_of_a_session_share_its_turns() {
 #[test]
 fn a_client_that_does_not_read_gets_only_its_share() {
     const READERS: usize = 100;
-    let share = Share::of(READERS);
+    let share = ReaderShare::for_readers(READERS);
     let mut world = World::new(Config::default(), At::First(true), &[], 60_000, 0);
     for _ in 0..40 {
         world.log.publish(10, 10_000);
@@ -782,7 +789,7 @@ fn a_client_that_does_not_read_gets_only_its_share() {
     let most = (8 << 20) / READERS + 11_000;
     assert!((1..most).contains(&bytes), "{bytes}");
     for _ in 0..messages {
-        world.client.wrote(3);
+        world.client.record_stream_write(3);
     }
     world
         .requests

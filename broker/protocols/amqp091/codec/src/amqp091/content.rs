@@ -37,7 +37,7 @@ impl Header {
         Ok(Self {
             class,
             body_size,
-            properties: payload.slice(reader.at()..),
+            properties: payload.slice(reader.position()..),
         })
     }
 

@@ -104,7 +104,7 @@ impl Job<'_> {
                         .copied()
                         .zip(header.queues.drain(..))
                         .collect();
-                    backup.borrow_mut().listed(groups);
+                    backup.borrow_mut().on_listing(groups);
                 }
                 Action::Header(snapshots) => {
                     for (&(group, messages), position) in snapshots.iter().zip(0..) {
@@ -118,7 +118,7 @@ impl Job<'_> {
                 }
                 Action::Ask(ask) => {
                     let (reply, part) = nodes.call(item(&BackupCall::Ask(ask.clone()))).await?;
-                    let outcome = backup.borrow_mut().replied(
+                    let outcome = backup.borrow_mut().on_reply(
                         ask,
                         &reply,
                         began.elapsed().as_millis() as u64,

@@ -382,8 +382,10 @@ impl World {
                 Verdict::Intact
             })
         };
-        let copies = copies::find(&catalog, asking, replica)?;
-        copies::are_verified(&catalog, asking, verdict).map(|_| copies)
+        let copies = copies::find(&catalog, asking, replica).map_err(|error| error.to_string())?;
+        copies::are_verified(&catalog, asking, verdict)
+            .map(|_| copies)
+            .map_err(|error| error.to_string())
     }
 
     /// Restarts a node with a copy of what can be read from its store.

@@ -149,7 +149,7 @@ impl World {
                     process.net.set_peer(peer, state);
                     process.inbox.peer_changed(peer, state);
                     if stays_dead {
-                        process.inbox.directory.peer_is(peer, dead);
+                        process.inbox.directory.update_peer_state(peer, dead);
                     }
                 }
                 liveness::Effect::Replaced(peer) => {

@@ -101,7 +101,7 @@ impl Data {
         }
         rebuild::delete_leftovers(data_dir)?;
         let reserve = Reserve::of(data_dir);
-        let is_short = stage::failed_with().is_some()
+        let is_short = stage::free_bytes_at_failure().is_some()
             || free_bytes(data_dir).is_some_and(|free| free < config.limits.disk_free_limit);
         if is_short {
             rebuild::delete_copied_stores(data_dir)?;
@@ -131,7 +131,7 @@ impl Data {
             // The store's upkeep frees what was removed while the node waits. It may meet the full
             // disk, after which RocksDB refuses all writes. So the store is closed, and opened
             // again.
-            reserve.await_space(stage::failed_with()).await;
+            reserve.await_space(stage::free_bytes_at_failure()).await;
         }
         let store = open_store(config, &reserve, &disk_space).await?;
         let incarnation = next_incarnation(&data_dir.join(INCARNATION))?;

@@ -97,7 +97,7 @@ impl Node {
                 service.connections.clone(),
             ));
             let isolation = actix::spawn(follow_isolation(self.cut_off.clone(), admin.clone()));
-            stage::settle();
+            stage::mark_serving();
             reset::mark_joined(&config.node.data_dir);
             tracing::info!(node = config.node.name, "ready");
             let order = tokio::select! {

@@ -9,16 +9,18 @@
 //! writes, the earlier it raises its disk alarm: see [`WriteRate`]. A node whose disk fills up
 //! anyway restarts once space is free: see `reserve.rs`.
 //!
-//! What a node only keeps for others goes before its disk alarm is raised: see [`share_disk`].
+//! Before its disk alarm is raised, a node frees the log entries that it only keeps for other
+//! replicas: see [`share_disk`].
 //!
 //! `boot/serving.rs` forwards changes to the other nodes and to this node's connections, see
 //! [`Watch`] and `session/io.rs`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use warren_cluster::group::{DiskSpace, FreeSpace};
 use warren_cluster::{GroupId, NodeId};
@@ -30,8 +32,9 @@ mod reserve;
 
 pub use self::reserve::Reserve;
 
-/// The longest and the shortest interval between two measurements.
+/// The longest interval between two measurements.
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The shortest interval between two measurements.
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// The interval between two measurements during an alarm.
 const INTERVAL_IN_ALARM: Duration = Duration::from_millis(250);
@@ -68,7 +71,8 @@ impl ActiveAlarms {
         }
     }
 
-    fn or(self, other: Self) -> Self {
+    /// The alarms that are active in `self`, in `other` or in both.
+    fn union(self, other: Self) -> Self {
         Self {
             memory: self.memory || other.memory,
             disk: self.disk || other.disk,
@@ -84,6 +88,7 @@ struct AlarmsByNode {
 }
 
 impl AlarmsByNode {
+    /// Records the alarms that `node` has at `now_ms`.
     fn report(&mut self, node: NodeId, active: ActiveAlarms, now_ms: u64) {
         if active.is_any() {
             self.nodes.insert(node, (active, now_ms));
@@ -96,11 +101,12 @@ impl AlarmsByNode {
     fn cluster(&mut self, now_ms: u64) -> ActiveAlarms {
         self.nodes
             .retain(|_, (_, reported_ms)| now_ms < *reported_ms + REPORT_TIMEOUT_MS);
-        self.nodes
-            .values()
-            .fold(ActiveAlarms::default(), |cluster, (active, _)| {
-                cluster.or(*active)
-            })
+
+        let mut cluster = ActiveAlarms::default();
+        for (active, _) in self.nodes.values() {
+            cluster = cluster.union(*active);
+        }
+        cluster
     }
 }
 
@@ -123,32 +129,47 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// The time until the next measurement. `disk_free` is the limit for free disk space.
-    fn next_interval(&self, disk_free: u64) -> Duration {
-        let memory_left = self
-            .memory_max
-            .zip(self.memory)
-            .map(|(max, used)| max.checked_sub(used));
-        let disk_left = self.disk_free.map(|free| free.checked_sub(disk_free));
+    /// The time until the next measurement, which is shorter the closer a resource is to its limit.
+    /// `disk_free_min` is the limit for free disk space, in bytes.
+    fn next_interval(&self, disk_free_min: u64) -> Duration {
         let mut interval = INTERVAL_MAX;
-        for left in memory_left.into_iter().chain(disk_left) {
-            let filled = left.map_or(INTERVAL_IN_ALARM, |left| {
-                Duration::from_millis(left.saturating_mul(1_000) / FILL_RATE_MAX).max(INTERVAL_MIN)
-            });
-            interval = interval.min(filled);
+        if let (Some(used), Some(max)) = (self.memory, self.memory_max) {
+            interval = interval.min(interval_for_headroom(max.checked_sub(used)));
+        }
+        if let Some(free) = self.disk_free {
+            interval = interval.min(interval_for_headroom(free.checked_sub(disk_free_min)));
         }
         interval
     }
+}
+
+/// The interval at which to measure a resource that is `headroom` bytes away from its limit.
+/// `None` means that the limit is exceeded.
+fn interval_for_headroom(headroom: Option<u64>) -> Duration {
+    match headroom {
+        Some(bytes) => Duration::from_millis(fastest_fill_ms(bytes)).max(INTERVAL_MIN),
+        None => INTERVAL_IN_ALARM,
+    }
+}
+
+/// The least time in which publishers can fill `bytes` of memory or disk, in milliseconds.
+fn fastest_fill_ms(bytes: u64) -> u64 {
+    bytes.saturating_mul(1_000) / FILL_RATE_MAX
 }
 
 /// This node's peak write rate, in bytes per second, which decays with [`WriteRate::HALF_LIFE_MS`].
 /// A disk alarm based on the current rate would end as soon as it had blocked the publishers.
 #[derive(Clone, Copy, Debug, Default)]
 struct WriteRate {
-    /// At the last measurement: the number of bytes that were written since the start, and the time
-    /// in milliseconds.
-    last: Option<(u64, u64)>,
+    last_sample: Option<WriteSample>,
     rate: u64,
+}
+
+/// How many bytes the process had written at some time, counted from its start.
+#[derive(Clone, Copy, Debug)]
+struct WriteSample {
+    written_bytes: u64,
+    at_ms: u64,
 }
 
 impl WriteRate {
@@ -157,21 +178,27 @@ impl WriteRate {
     /// rate.
     const INTERVAL_MS: u64 = 1_000;
 
-    /// Updates the rate. `written` is the number of bytes written since the process started.
-    fn measure(&mut self, written: u64, now_ms: u64) {
-        let Some((before, since_ms)) = self.last else {
-            self.last = Some((written, now_ms));
+    /// Updates the rate. `written_bytes` counts from the start of the process.
+    fn measure(&mut self, written_bytes: u64, now_ms: u64) {
+        let sample = WriteSample {
+            written_bytes,
+            at_ms: now_ms,
+        };
+        let Some(previous) = self.last_sample else {
+            self.last_sample = Some(sample);
             return;
         };
-        let elapsed_ms = now_ms.saturating_sub(since_ms);
+        let elapsed_ms = now_ms.saturating_sub(previous.at_ms);
         if elapsed_ms < Self::INTERVAL_MS {
             return;
         }
-        self.last = Some((written, now_ms));
-        let current = written.saturating_sub(before).saturating_mul(1_000) / elapsed_ms;
+        self.last_sample = Some(sample);
+
+        let new_bytes = written_bytes.saturating_sub(previous.written_bytes);
+        let current_rate = new_bytes.saturating_mul(1_000) / elapsed_ms;
         let half_lives = elapsed_ms as f64 / Self::HALF_LIFE_MS as f64;
-        let decayed = self.rate as f64 * 0.5_f64.powf(half_lives);
-        self.rate = current.max(decayed as u64);
+        let decayed_rate = self.rate as f64 * 0.5_f64.powf(half_lives);
+        self.rate = current_rate.max(decayed_rate as u64);
     }
 }
 
@@ -187,6 +214,7 @@ pub struct Alarms {
 
 struct State {
     memory: Watermark,
+    /// The limit for free disk space, in bytes.
     disk_free: u64,
     write_rate: WriteRate,
     /// Space that must be free in addition to `disk_free`, because of the write rate.
@@ -200,14 +228,14 @@ struct State {
 }
 
 impl State {
-    /// With less free space than this, there is an alarm.
+    /// The free disk space, in bytes, below which this node has a disk alarm.
     fn disk_needed(&self) -> u64 {
         self.disk_free.saturating_add(self.disk_margin)
     }
 }
 
 impl Alarms {
-    /// Starts without an alarm.
+    /// Creates the alarms of `node` with the limits `bounds`. No alarm is active at first.
     pub fn new(node: NodeId, bounds: Bounds) -> Self {
         let Bounds {
             memory,
@@ -234,57 +262,55 @@ impl Alarms {
     }
 
     pub fn memory_watermark(&self) -> Watermark {
-        self.state().memory
+        self.state.lock().memory
     }
 
     /// Changes the memory watermark until the node's next start.
     pub fn set_memory(&self, memory: Watermark) {
-        self.state().memory = memory;
+        self.state.lock().memory = memory;
         self.changed.notify_one();
     }
 
     /// Changes the free disk limit, in bytes, until the node's next start.
     pub fn set_disk_free(&self, bytes: u64) {
-        self.state().disk_free = bytes;
+        self.state.lock().disk_free = bytes;
         self.changed.notify_one();
     }
 
-    /// Raises the disk or the memory alarm whatever the node measures, or stops doing so.
+    /// Turns on or off an alarm that is active whatever the node measures: the disk alarm if
+    /// `is_disk`, or else the memory alarm.
     pub fn force(&self, is_disk: bool, on: bool) {
         if is_disk {
-            self.state().forced.disk = on;
+            self.state.lock().forced.disk = on;
         } else {
-            self.state().forced.memory = on;
+            self.state.lock().forced.memory = on;
         }
         self.changed.notify_one();
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
+    /// The milliseconds since these alarms were created.
     fn now_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
     }
 
     /// The cluster's alarms as of the last measurement.
     pub fn active(&self) -> ActiveAlarms {
-        self.state().cluster
+        self.state.lock().cluster
     }
 
     /// This node's resources as last measured, and the limit for free disk space.
     pub fn usage(&self) -> (Usage, u64) {
-        let state = self.state();
+        let state = self.state.lock();
         (state.usage, state.disk_free)
     }
 
     fn disk_needed(&self) -> u64 {
-        self.state().disk_needed()
+        self.state.lock().disk_needed()
     }
 
     /// The nodes with an alarm.
     pub fn nodes(&self) -> Vec<(NodeId, ActiveAlarms)> {
-        let state = self.state();
+        let state = self.state.lock();
         state
             .by_node
             .nodes
@@ -297,7 +323,8 @@ impl Alarms {
     pub fn report(&self, from: NodeId, alarms: node::Alarms) {
         let node::Alarms { memory, disk } = alarms;
         let now_ms = self.now_ms();
-        self.state()
+        self.state
+            .lock()
             .by_node
             .report(from, ActiveAlarms { memory, disk }, now_ms);
     }
@@ -305,55 +332,66 @@ impl Alarms {
     /// Ends the alarms of a node whose process has ended. If it still runs, its next report raises
     /// them again.
     pub fn forget(&self, node: NodeId) {
-        self.state().by_node.nodes.remove(&node);
+        self.state.lock().by_node.nodes.remove(&node);
     }
 
     /// Measures this node's resources and returns its alarms.
     fn measure(&self, reserve: &Reserve) -> ActiveAlarms {
-        let memory = self.state().memory;
+        let watermark = self.state.lock().memory;
         let usage = Usage {
             memory: resident_bytes(),
-            memory_max: memory.bytes(memory_bytes),
+            memory_max: watermark.bytes(memory_bytes),
             disk_free: reserve.free_bytes(),
         };
-        let written = resources::written_bytes();
+        let written_bytes = resources::written_bytes();
         let margin_max = resources::disk_bytes(&self.data_dir).unwrap_or(0) / WRITE_MARGIN_PART;
         let now_ms = self.now_ms();
-        let mut state = self.state();
-        if let Some(written) = written {
-            state.write_rate.measure(written, now_ms);
+
+        let mut state = self.state.lock();
+        if let Some(written_bytes) = written_bytes {
+            state.write_rate.measure(written_bytes, now_ms);
         }
-        state.disk_margin = match state.disk_free {
-            // A limit of 0 disables the disk alarm, so no margin is added.
-            0 => 0,
-            _ => state
+        // A limit of 0 disables the disk alarm, so no margin is added.
+        state.disk_margin = if state.disk_free == 0 {
+            0
+        } else {
+            state
                 .write_rate
                 .rate
                 .saturating_mul(WRITE_MARGIN_S)
-                .min(margin_max),
+                .min(margin_max)
         };
-        let disk_needed = state.disk_needed();
-        let exceeds = |(used, max)| used > max;
-        let active = state.forced.or(ActiveAlarms {
-            memory: usage.memory.zip(usage.memory_max).is_some_and(exceeds),
-            disk: usage.disk_free.is_some_and(|free| free < disk_needed),
-        });
+
+        let measured = ActiveAlarms {
+            memory: usage
+                .memory
+                .zip(usage.memory_max)
+                .is_some_and(|(used, max)| used > max),
+            disk: usage
+                .disk_free
+                .is_some_and(|free| free < state.disk_needed()),
+        };
+        let active = state.forced.union(measured);
         state.usage = usage;
         state.by_node.report(self.node, active, now_ms);
         active
     }
 
     fn next_interval(&self) -> Duration {
-        let state = self.state();
+        let state = self.state.lock();
         state.usage.next_interval(state.disk_needed())
     }
 
     /// The cluster's alarms, if they have changed since the last call.
-    fn change(&self) -> Option<ActiveAlarms> {
+    fn take_change(&self) -> Option<ActiveAlarms> {
         let now_ms = self.now_ms();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let cluster = state.by_node.cluster(now_ms);
-        (std::mem::replace(&mut state.cluster, cluster) != cluster).then_some(cluster)
+        if cluster == state.cluster {
+            return None;
+        }
+        state.cluster = cluster;
+        Some(cluster)
     }
 }
 
@@ -379,7 +417,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// The first call of [`Watch::next`] measures without waiting.
+    /// Creates the watch. Its first call of [`Watch::next`] measures without waiting.
     pub fn new(alarms: Arc<Alarms>) -> Self {
         Self {
             reserve: Reserve::of(&alarms.data_dir),
@@ -389,54 +427,62 @@ impl Watch {
         }
     }
 
-    /// Waits until the next measurement is due, or an operator has changed a limit.
+    /// Waits until the next measurement is due or an operator has changed a limit, measures, and
+    /// returns what has to be reported.
     pub async fn next(&mut self) -> Changes {
         tokio::select! {
             () = tokio::time::sleep(self.interval) => {}
             () = self.alarms.changed.notified() => {}
         }
         self.reserve.adjust().await;
-        let own = self.alarms.measure(&self.reserve);
+        let local = self.alarms.measure(&self.reserve);
         self.interval = self.alarms.next_interval();
-        let ActiveAlarms { memory, disk } = own;
-        if own != self.reported {
+
+        let has_changed = local != self.reported;
+        if has_changed {
             let disk_needed = self.alarms.disk_needed();
-            let disk_free = self.alarms.usage().0.disk_free;
+            let (usage, _) = self.alarms.usage();
             tracing::warn!(
-                memory,
-                disk,
-                disk_free,
+                memory = local.memory,
+                disk = local.disk,
+                disk_free = usage.disk_free,
                 disk_needed,
                 "this node's alarms have changed"
             );
         }
-        let must_report = own.is_any() || own != self.reported;
-        self.reported = own;
-        let cluster = self.alarms.change();
-        match cluster {
-            Some(ActiveAlarms { memory, disk }) if memory || disk => {
-                tracing::warn!(
-                    memory,
-                    disk,
-                    "connections that publish are blocked until the alarm ends"
-                );
-            }
-            Some(_) => tracing::info!(
-                "connections that publish are no longer blocked: there is no alarm any more"
-            ),
-            None => {}
+        self.reported = local;
+
+        let cluster = self.alarms.take_change();
+        if let Some(cluster) = cluster {
+            log_cluster_alarms(cluster);
         }
+        let must_report = local.is_any() || has_changed;
         Changes {
-            own: must_report.then_some(own),
+            own: must_report.then_some(local),
             cluster,
         }
     }
 }
 
-/// Tells the groups how much space the disk has left, and calls `give_way` for each that has to
-/// free some. Never returns.
+/// Tells the operator what the cluster's changed alarms mean for publishers.
+fn log_cluster_alarms(alarms: ActiveAlarms) {
+    if alarms.is_any() {
+        tracing::warn!(
+            memory = alarms.memory,
+            disk = alarms.disk,
+            "connections that publish are blocked until the alarm ends"
+        );
+    } else {
+        tracing::info!(
+            "connections that publish are no longer blocked: there is no alarm any more"
+        );
+    }
+}
+
+/// Keeps telling the Raft groups how much space the disk has left, and calls `give_way` for each
+/// group that has to free some. Never returns.
 ///
-/// It runs from the node's start, while [`Watch`] only runs when the node serves clients.
+/// This task runs from the node's start, while [`Watch`] only runs when the node serves clients.
 pub async fn share_disk(
     alarms: Arc<Alarms>,
     disk_space: Arc<DiskSpace>,
@@ -448,16 +494,17 @@ pub async fn share_disk(
         if let Some(free) = reserve.free_bytes() {
             let above_alarm = free.saturating_sub(alarms.disk_needed());
             let usable = reserve.usable_bytes().unwrap_or(free);
-            for group in disk_space.record_measurement(FreeSpace {
+            let free_space = FreeSpace {
                 above_alarm,
                 usable,
-            }) {
+            };
+            for group in disk_space.record_measurement(free_space) {
                 give_way(group);
             }
+
             // The next measurement comes before publishers can have used up half of the room.
-            let filled_ms = above_alarm.saturating_mul(1_000) / FILL_RATE_MAX;
-            interval =
-                Duration::from_millis(filled_ms / 2).clamp(DiskSpace::INTERVAL, INTERVAL_MAX);
+            let half_full_after = Duration::from_millis(fastest_fill_ms(above_alarm) / 2);
+            interval = half_full_after.clamp(DiskSpace::INTERVAL, INTERVAL_MAX);
         }
         tokio::time::sleep(interval).await;
     }
@@ -548,8 +595,8 @@ mod tests {
         assert_eq!(alarms(Watermark::Part(0), 0).measure(&reserve), MEMORY);
         let low_disk = alarms(Watermark::Part(1_000), u64::MAX);
         assert_eq!(low_disk.measure(&reserve), DISK);
-        assert_eq!(low_disk.change(), Some(DISK));
-        assert_eq!(low_disk.change(), None);
+        assert_eq!(low_disk.take_change(), Some(DISK));
+        assert_eq!(low_disk.take_change(), None);
         assert_eq!(low_disk.nodes(), [(1, DISK)]);
     }
 }

@@ -37,16 +37,17 @@ pub enum Budget {
 }
 
 impl Budget {
-    /// How many bytes of it this process uses.
+    /// How many bytes of this budget the process uses.
     pub fn used(self) -> u64 {
         METRICS.budget_used.with_label_values(&[self.name()]).get() as u64
     }
 
-    /// Its size in bytes; 0 until the node has set it.
+    /// The size of this budget in bytes; 0 until the node has set it.
     pub fn limit(self) -> u64 {
         METRICS.budget_limit.with_label_values(&[self.name()]).get() as u64
     }
 
+    /// The budget's label in metrics.
     fn name(self) -> &'static str {
         match self {
             Self::Input => "input",
@@ -67,6 +68,7 @@ pub struct NodeMemory(Arc<Inner>);
 struct Inner {
     /// The limit, in bytes.
     max: usize,
+    /// The bytes that all connections hold together.
     held: IntGauge,
     /// The number of connections that hold at least [`COUNTED_MIN`].
     holders: AtomicUsize,
@@ -98,13 +100,17 @@ impl NodeMemory {
         self.0.max
     }
 
-    /// Takes `bytes` if they fit within the limit.
+    /// Reserves `bytes` until the result is dropped. Returns `None` if they would exceed the limit.
     pub fn take(&self, bytes: usize) -> Option<HeldMemory> {
         let mut held = HeldMemory::new(self.clone());
         held.set(bytes);
-        (!held.is_node_above(1)).then_some(held)
+        if held.is_node_above(1) {
+            return None;
+        }
+        Some(held)
     }
 
+    /// Creates a count with a limit of `max` bytes, which keeps its total in the gauge `held`.
     fn counted_in(held: IntGauge, max: usize) -> Self {
         let holders = AtomicUsize::new(0);
         Self(Arc::new(Inner { max, held, holders }))
@@ -114,6 +120,11 @@ impl NodeMemory {
 impl Inner {
     fn held(&self) -> usize {
         self.held.get() as usize
+    }
+
+    /// The number of connections among which the limit is divided; at least 1.
+    fn share_count(&self) -> usize {
+        self.holders.load(Ordering::Relaxed).max(1)
     }
 }
 
@@ -125,6 +136,7 @@ pub struct HeldMemory {
 }
 
 impl HeldMemory {
+    /// Creates a part of `node` that holds nothing yet.
     pub fn new(node: NodeMemory) -> Self {
         Self { node, bytes: 0 }
     }
@@ -136,10 +148,13 @@ impl HeldMemory {
         }
         let NodeMemory(node) = &self.node;
         node.held.add(bytes as i64 - self.bytes as i64);
-        match (self.bytes >= COUNTED_MIN, bytes >= COUNTED_MIN) {
-            (false, true) => drop(node.holders.fetch_add(1, Ordering::Relaxed)),
-            (true, false) => drop(node.holders.fetch_sub(1, Ordering::Relaxed)),
-            _ => {}
+
+        let was_counted = self.bytes >= COUNTED_MIN;
+        let is_counted = bytes >= COUNTED_MIN;
+        if is_counted && !was_counted {
+            node.holders.fetch_add(1, Ordering::Relaxed);
+        } else if was_counted && !is_counted {
+            node.holders.fetch_sub(1, Ordering::Relaxed);
         }
         self.bytes = bytes;
     }
@@ -157,9 +172,11 @@ impl HeldMemory {
     /// one after the other still fit into the second half of the limit.
     pub fn share(&self) -> Option<usize> {
         let NodeMemory(node) = &self.node;
-        let share =
-            || (node.max / 8 / node.holders.load(Ordering::Relaxed).max(1)).max(COUNTED_MIN);
-        (node.held() > node.max / 2).then(share)
+        if node.held() <= node.max / 2 {
+            return None;
+        }
+        let share = node.max / 8 / node.share_count();
+        Some(share.max(COUNTED_MIN))
     }
 
     /// Whether all connections together hold more than `times` the node's limit.
@@ -177,8 +194,9 @@ impl HeldMemory {
     /// The node's limit, if it is exceeded and this connection holds more than an equal part of it.
     pub fn exceeded_limit(&self) -> Option<usize> {
         let NodeMemory(node) = &self.node;
-        let part = node.max / node.holders.load(Ordering::Relaxed).max(1);
-        (node.held() > node.max && self.bytes > part.max(COUNTED_MIN)).then_some(node.max)
+        let equal_part = (node.max / node.share_count()).max(COUNTED_MIN);
+        let is_exceeded = node.held() > node.max && self.bytes > equal_part;
+        is_exceeded.then_some(node.max)
     }
 }
 

@@ -84,7 +84,10 @@ pub fn own_ms() -> u64 {
 pub fn offset_ms(asked_ms: u64, time_ms: u64, answered_ms: u64) -> Option<i64> {
     let round_trip_ms = answered_ms.checked_sub(asked_ms)?;
     let midpoint_ms = asked_ms + round_trip_ms / 2;
-    (round_trip_ms <= ROUND_TRIP_MAX_MS).then_some(
+    if round_trip_ms > ROUND_TRIP_MAX_MS {
+        return None;
+    }
+    Some(
         time_ms
             .cast_signed()
             .saturating_sub(midpoint_ms.cast_signed()),
@@ -118,35 +121,46 @@ impl Clock {
     fn read(&self, passed_ms: u64, wall_ms: impl FnOnce() -> u64) -> u64 {
         let sampled_ms = self.sampled_ms.load(Ordering::Relaxed);
         let since_ms = passed_ms.saturating_sub(sampled_ms);
-        // If several threads find a sample due, only one takes it.
-        let looks = since_ms >= SAMPLE_MS
-            && self
-                .sampled_ms
-                .compare_exchange(sampled_ms, passed_ms, Ordering::Relaxed, Ordering::Relaxed)
-                .is_ok();
-        if looks {
-            let off_ms = wall_ms()
-                .cast_signed()
-                .saturating_sub(self.time(passed_ms).cast_signed());
-            // Limit each adjustment to that of one sampling interval, even after a long idle time,
-            // or concurrent readers would see a jump.
-            let most_ms = SAMPLE_MS.cast_signed() / SLEW_DIVISOR;
-            if off_ms.unsigned_abs() < JUMP_MS {
-                self.slew_ms
-                    .fetch_add(off_ms.clamp(-most_ms, most_ms), Ordering::Relaxed);
+        if since_ms >= SAMPLE_MS {
+            // If several threads find a sample due, only the one that wins the exchange takes it.
+            let exchange = self.sampled_ms.compare_exchange(
+                sampled_ms,
+                passed_ms,
+                Ordering::Relaxed,
+                Ordering::Relaxed,
+            );
+            if exchange.is_ok() {
+                self.slew_towards(wall_ms(), passed_ms);
             }
-            self.tell(off_ms);
         }
         self.time(passed_ms)
     }
 
+    /// Adjusts the clock by one small step towards `wall_ms`, unless that is far off.
+    fn slew_towards(&self, wall_ms: u64, passed_ms: u64) {
+        let off_ms = wall_ms
+            .cast_signed()
+            .saturating_sub(self.time(passed_ms).cast_signed());
+        if off_ms.unsigned_abs() < JUMP_MS {
+            // Limit each adjustment to that of one sampling interval, even after a long idle time,
+            // or concurrent readers would see a jump.
+            let step_max_ms = SAMPLE_MS.cast_signed() / SLEW_DIVISOR;
+            let step_ms = off_ms.clamp(-step_max_ms, step_max_ms);
+            self.slew_ms.fetch_add(step_ms, Ordering::Relaxed);
+        }
+        self.warn_of_jump(off_ms);
+    }
+
+    /// The clock's time in milliseconds, `passed_ms` after it was started, without a look at the
+    /// wall clock.
     fn time(&self, passed_ms: u64) -> u64 {
         let steady_ms = self.start_ms.saturating_add(passed_ms);
         steady_ms.saturating_add_signed(self.slew_ms.load(Ordering::Relaxed))
     }
 
-    /// Logs a warning, once for each jump of the wall clock.
-    fn tell(&self, off_ms: i64) {
+    /// Records that the wall clock is `off_ms` ahead, and logs a warning if it has jumped since the
+    /// last sample.
+    fn warn_of_jump(&self, off_ms: i64) {
         let before_ms = self.off_ms.swap(off_ms, Ordering::Relaxed);
         if off_ms.abs_diff(before_ms) >= JUMP_MS {
             tracing::warn!(

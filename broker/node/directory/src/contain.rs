@@ -28,19 +28,26 @@ pub struct Panic {
 
 impl fmt::Display for Panic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.location.is_empty() {
-            true => f.write_str(&self.reason),
-            false => write!(f, "{} ({})", self.reason, self.location),
+        if self.location.is_empty() {
+            f.write_str(&self.reason)
+        } else {
+            write!(f, "{} ({})", self.reason, self.location)
         }
     }
 }
 
 impl Panic {
+    /// Describes the panic with `payload` that this thread has just caught.
     fn new(payload: &(dyn Any + Send)) -> Self {
-        let text = payload.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
+        let reason = if let Some(text) = payload.downcast_ref::<String>() {
+            text.as_str()
+        } else if let Some(text) = payload.downcast_ref::<&str>() {
+            text
+        } else {
+            "no reason was given"
+        };
         Self {
-            reason: text.unwrap_or("no reason was given").to_owned(),
+            reason: reason.to_owned(),
             location: LOCATION.take(),
         }
     }
@@ -48,9 +55,9 @@ impl Panic {
 
 /// Calls `part`. If it panics, the process continues and the panic is returned.
 pub fn contain<T>(part: impl FnOnce() -> T) -> Result<T, Panic> {
-    let before = IS_CONTAINED.replace(true);
+    let was_contained = IS_CONTAINED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(part));
-    IS_CONTAINED.set(before);
+    IS_CONTAINED.set(was_contained);
     result.map_err(|payload| Panic::new(&*payload))
 }
 
@@ -64,17 +71,13 @@ pub async fn contain_future<F: Future>(part: F) -> Result<F::Output, Panic> {
     .await
 }
 
-/// To be called by the process's panic hook. Returns whether the panic is contained, so that the
-/// process must not end.
+/// Records where a contained panic has happened, and returns whether the panic is contained, so
+/// that the process must not end. The process's panic hook must call this.
 pub(crate) fn on_panic(panic: &PanicHookInfo<'_>) -> bool {
     let is_contained = IS_CONTAINED.get();
     if is_contained {
-        LOCATION.set(
-            panic
-                .location()
-                .map(ToString::to_string)
-                .unwrap_or_default(),
-        );
+        let location = panic.location().map(ToString::to_string);
+        LOCATION.set(location.unwrap_or_default());
     }
     is_contained
 }

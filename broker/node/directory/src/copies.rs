@@ -15,82 +15,120 @@ use crate::directory::Replica;
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Copies {
     group: GroupId,
-    /// All of them have applied the entries up to this index. `None` if there is none.
+    /// The index up to which all other replicas have applied the entries. `None` if the queue has
+    /// no other replica.
     applied: Option<u64>,
 }
 
 /// What a node has answered about its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
+    /// The node is still reading its store.
     Reading,
+    /// The node has read its whole store without a fault.
     Intact,
+    /// The node cannot read a part of its store.
     Damaged,
 }
 
-/// The copies for all queues with a replica on the node `asking`, by ascending group, or why a
-/// replica cannot vouch for its own. `replica` describes a group's replica on a node, if that runs.
+/// Why the other nodes cannot vouch for their copies.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// A replica does not run, may have lost its log, or is repairing it.
+    #[error("{queue} has no whole replica on {node}")]
+    NoWholeReplica { queue: String, node: String },
+    #[error("{node} cannot read all of its store either")]
+    DamagedStore { node: String },
+    #[error("{node} does not answer")]
+    NoAnswer { node: String },
+}
+
+/// Returns the copies of all queues that have a replica on the node `asking`, by ascending group.
+/// `describe_replica` describes a group's replica on a node, if that replica runs.
+///
+/// # Errors
+///
+/// Fails if one of the other replicas of such a queue is not whole.
 pub fn find(
     catalog: &Catalog,
     asking: NodeId,
-    replica: impl Fn(GroupId, NodeId) -> Option<Replica>,
-) -> Result<Vec<Copies>, String> {
+    describe_replica: impl Fn(GroupId, NodeId) -> Option<Replica>,
+) -> Result<Vec<Copies>, Error> {
     let mut copies = Vec::new();
-    for queue in catalog
-        .all_queues()
-        .filter(|queue| !queue.is_transient() && queue.replicas().contains(&asking))
-    {
-        let applied = queue
-            .replicas()
-            .iter()
-            .filter(|node| **node != asking)
-            .map(|&node| {
-                let whole = replica(queue.group, node)
-                    .filter(|it| !it.may_have_lost_log && !it.is_repairing);
+    for queue in catalog.all_queues() {
+        if queue.is_transient() || !queue.replicas().contains(&asking) {
+            continue;
+        }
+
+        let mut applied_indexes = Vec::new();
+        for &node in queue.replicas().iter().filter(|node| **node != asking) {
+            let applied = describe_replica(queue.group, node)
+                .filter(|replica| !replica.may_have_lost_log && !replica.is_repairing)
+                .and_then(|replica| replica.applied);
+            let Some(applied) = applied else {
                 let name = catalog
                     .node(node)
-                    .map_or("a node that is gone", |known| &known.name);
-                whole
-                    .and_then(|it| it.applied)
-                    .ok_or_else(|| format!("{} has no whole replica on {name}", queue.resource()))
-            });
+                    .map_or("a node that is gone", |record| &record.name);
+                return Err(Error::NoWholeReplica {
+                    queue: queue.resource().to_string(),
+                    node: name.to_owned(),
+                });
+            };
+            applied_indexes.push(applied);
+        }
         copies.push(Copies {
             group: queue.group,
-            applied: applied.collect::<Result<Vec<_>, _>>()?.into_iter().min(),
+            applied: applied_indexes.into_iter().min(),
         });
     }
     copies.sort_unstable_by_key(|copies| copies.group);
     Ok(copies)
 }
 
-/// Whether all other nodes have verified their stores yet, or why that will not happen.
+/// Whether all nodes but `asking` have finished verifying their stores. `verdict_of` returns a
+/// node's answer, if it has given one.
+///
+/// # Errors
+///
+/// Fails if one of those nodes has a damaged store, or does not answer.
 pub fn are_verified(
     catalog: &Catalog,
     asking: NodeId,
-    verdict: impl Fn(NodeId) -> Option<Verdict>,
-) -> Result<bool, String> {
-    catalog
-        .nodes()
-        .filter(|(node, _)| *node != asking)
-        .try_fold(true, |are_all, (node, known)| match verdict(node) {
-            Some(Verdict::Intact) => Ok(are_all),
-            Some(Verdict::Reading) => Ok(false),
-            Some(Verdict::Damaged) => Err(format!(
-                "{} cannot read all of its store either",
-                known.name
-            )),
-            None => Err(format!("{} does not answer", known.name)),
-        })
+    verdict_of: impl Fn(NodeId) -> Option<Verdict>,
+) -> Result<bool, Error> {
+    let mut are_all_intact = true;
+    for (node, record) in catalog.nodes().filter(|(node, _)| *node != asking) {
+        match verdict_of(node) {
+            Some(Verdict::Intact) => {}
+            Some(Verdict::Reading) => are_all_intact = false,
+            Some(Verdict::Damaged) => {
+                return Err(Error::DamagedStore {
+                    node: record.name.clone(),
+                });
+            }
+            None => {
+                return Err(Error::NoAnswer {
+                    node: record.name.clone(),
+                });
+            }
+        }
+    }
+    Ok(are_all_intact)
 }
 
-/// Whether the verified `copies` include this entry.
+/// Whether all other replicas of `group` have the entry at `index`, according to `copies`, which
+/// must be sorted by group.
 pub fn include(copies: &[Copies], group: GroupId, index: u64) -> bool {
-    copies
-        .binary_search_by_key(&group, |copies| copies.group)
-        .is_ok_and(|at| copies[at].applied >= Some(index))
+    let Ok(position) = copies.binary_search_by_key(&group, |copies| copies.group) else {
+        return false;
+    };
+    copies[position]
+        .applied
+        .is_some_and(|applied| applied >= index)
 }
 
-/// Whether every queue has another replica. Otherwise a store that could not be read completely
-/// must stay.
+/// Whether every queue in `copies` has another replica. Otherwise a store that could not be read
+/// completely must be kept.
 pub fn exist_for_all(copies: &[Copies]) -> bool {
     copies.iter().all(|copies| copies.applied.is_some())
 }

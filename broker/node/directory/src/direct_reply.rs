@@ -15,12 +15,13 @@
 //! from its mailbox. The node stops reading the socket of a replier with too many bytes in transit.
 //! Otherwise the replier would fill the peer link, and Raft messages would wait behind its replies.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use warren_machines::client::ChannelId;
 use warren_model::name::VhostName;
@@ -130,6 +131,7 @@ impl CountGuard {
         }
     }
 
+    /// The bytes that this guard keeps in the counter: the reply's length and its overhead.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -147,23 +149,20 @@ pub struct Registry {
     consumers: Mutex<FxHashMap<Token, Consumer>>,
 }
 
+/// A channel that consumes direct replies.
 #[derive(Debug)]
 struct Consumer {
     vhost: VhostName,
     channel: ChannelId,
+    /// The bytes of the replies that were not written to the session's socket yet.
     unread: Arc<AtomicUsize>,
 }
 
 impl Registry {
-    fn consumers(&self) -> MutexGuard<'_, FxHashMap<Token, Consumer>> {
-        self.consumers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether the requester still consumes replies, in this virtual host.
     pub fn contains(&self, token: &Token, vhost: &str) -> bool {
-        self.consumers()
+        self.consumers
+            .lock()
             .get(token)
             .is_some_and(|consumer| *consumer.vhost == *vhost)
     }
@@ -171,15 +170,18 @@ impl Registry {
     /// Finds the requester's channel. `None` if the reply has to be dropped: the requester is gone
     /// or has too many unread replies.
     pub fn accept(&self, reply: Reply) -> Option<AcceptedReply> {
-        let consumers = self.consumers();
+        let consumers = self.consumers.lock();
         let consumer = consumers
             .get(&reply.token)
             .filter(|consumer| consumer.vhost == reply.vhost)?;
-        let before = consumer.unread.load(Ordering::Relaxed);
+        let unread_bytes = consumer.unread.load(Ordering::Relaxed);
         let guard = CountGuard::new(&consumer.unread, reply.payload.len());
         // With nothing unread, a reply of any size is accepted.
-        if before > 0 && before.saturating_add(guard.bytes) > UNREAD_MAX {
-            tracing::debug!(session = ?reply.token.session, "a reply was dropped: the client does not read");
+        if unread_bytes > 0 && unread_bytes.saturating_add(guard.bytes) > UNREAD_MAX {
+            tracing::debug!(
+                session = ?reply.token.session,
+                "a reply was dropped: the client does not read"
+            );
             return None;
         }
         Some(AcceptedReply {
@@ -199,7 +201,7 @@ pub struct Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.registry.consumers().remove(&self.token);
+        self.registry.consumers.lock().remove(&self.token);
     }
 }
 
@@ -219,17 +221,19 @@ impl RegistryHandle {
         }
     }
 
+    /// Whether the requester with `token` still consumes replies, in `vhost`.
     pub fn contains(&self, token: &Token, vhost: &str) -> bool {
         self.registry.contains(token, vhost)
     }
 
+    /// Makes `channel` the consumer of the replies to `token`, until the result is dropped.
     pub fn register(&self, token: Token, vhost: VhostName, channel: ChannelId) -> Registration {
         let consumer = Consumer {
             vhost,
             channel,
             unread: Arc::clone(&self.unread),
         };
-        self.registry.consumers().insert(token, consumer);
+        self.registry.consumers.lock().insert(token, consumer);
         Registration {
             registry: Arc::clone(&self.registry),
             token,

@@ -6,17 +6,18 @@
 //! queue, are looked up one by one.
 //!
 //! This file records where things are, notifies sessions of changes, and forwards messages. Every
-//! update may arrive twice. [`replicas`](warren_replicas::replicas) decides which replicas are on
-//! this node. Two protocols between nodes build on it: `directory/session_ends.rs` ends sessions,
+//! update may arrive twice. The crate `warren-replicas` decides which replicas are on this node.
+//! Two protocols between nodes build on the directory: `directory/session_ends.rs` ends sessions,
 //! and `directory/replies.rs` forwards direct replies.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use actix::prelude::*;
 use bytes::{BufMut, Bytes, BytesMut};
+use parking_lot::{Mutex, RwLock};
 use prost::Message as _;
 use rustc_hash::{FxHashMap, FxHashSet};
 use warren_cluster::disk_health::Sickness;
@@ -149,7 +150,7 @@ pub struct Directory {
     view: View,
     transport: Arc<dyn Transport>,
     next_session: AtomicU64,
-    groups: Mutex<FxHashMap<GroupId, Group>>,
+    groups: Mutex<FxHashMap<GroupId, GroupRecord>>,
     running: Running,
     backups: BackupLeases,
     /// Whether this node's view of the metadata has everything that was committed before this
@@ -159,8 +160,8 @@ pub struct Directory {
     sessions: Mutex<FxHashMap<u64, MailboxRef<SessionEvent>>>,
     /// The "session ended" notices for this node's sessions that queues have not acknowledged yet.
     pending_ends: PendingEnds,
-    /// Incarnations of other nodes that have ended.
-    ended: RwLock<FxHashMap<NodeId, Ended>>,
+    /// Which other nodes are down, and which of their incarnations and sessions have ended.
+    liveness: RwLock<FxHashMap<NodeId, NodeLiveness>>,
     /// The nodes whose disks hang, or are far slower than the majority's.
     sick: RwLock<BTreeMap<NodeId, Sickness>>,
     clocks: clocks::Clocks,
@@ -171,20 +172,33 @@ pub struct Directory {
     bounds: Bounds,
 }
 
-/// Watermarks for a node's ended incarnations.
+/// Whether a node is down, and watermarks for its ended incarnations and sessions.
 #[derive(Clone, Copy, Debug, Default)]
-struct Ended {
+struct NodeLiveness {
     /// Incarnations up to this one have a successor. That is the only proof of their end that needs
     /// no majority.
-    replaced: u64,
+    replaced_up_to: u64,
     /// According to the failure detector's latest report, the node cannot be reached.
     is_down: bool,
     /// Incarnations up to this one are marked down in the metadata. One that was only partitioned
     /// may return.
-    concluded: u64,
-    /// The latest incarnation that was marked alive, and a session number: that incarnation's
-    /// sessions with lower numbers have ended.
-    returned: (u64, u64),
+    marked_down_up_to: u64,
+    last_marked_alive: AliveMark,
+}
+
+impl NodeLiveness {
+    /// The node's latest incarnation that counts as ended.
+    fn ended_up_to(&self) -> u64 {
+        self.replaced_up_to.max(self.marked_down_up_to)
+    }
+}
+
+/// The metadata's record that an incarnation is alive. Later marks compare as greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct AliveMark {
+    incarnation: u64,
+    /// The incarnation's sessions with lower numbers have ended.
+    sessions_from: u64,
 }
 
 /// A leader's (recovery epoch, term). Of two leaders, the one with the greater tuple is the current
@@ -192,12 +206,15 @@ struct Ended {
 /// higher terms.
 pub type LeaderEpoch = (u64, u64);
 
+/// What this node knows about one Raft group or transient queue.
 #[derive(Default)]
-struct Group {
+struct GroupRecord {
+    /// The mailbox of the group's actor on this node, if it has one.
     mailbox: Option<MailboxRef<Inbound>>,
     leader: Option<NodeId>,
     /// The latest epoch that is known to have had a leader.
     leader_epoch: LeaderEpoch,
+    /// The sessions of this node that are told when the leader changes.
     watchers: FxHashSet<SessionId>,
     /// The nodes that have reported a crashed replica since this node last asked who leads the
     /// group.
@@ -225,7 +242,7 @@ impl Directory {
             stopping: AtomicBool::new(false),
             sessions: Mutex::default(),
             pending_ends: PendingEnds::default(),
-            ended: RwLock::default(),
+            liveness: RwLock::default(),
             sick: RwLock::default(),
             clocks: clocks::Clocks::new(node_incarnation.node),
             replies: Arc::default(),
@@ -253,10 +270,12 @@ impl Directory {
         Self { bounds, ..self }
     }
 
+    /// The bounds that apply to all queues of this node.
     pub fn bounds(&self) -> Bounds {
         self.bounds
     }
 
+    /// The memory budget for the previews of all leaders on this node.
     pub fn previews(&self) -> &NodeMemory {
         &self.previews
     }
@@ -276,27 +295,21 @@ impl Directory {
         self.incarnation
     }
 
-    fn groups(&self) -> MutexGuard<'_, FxHashMap<GroupId, Group>> {
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn sessions(&self) -> MutexGuard<'_, FxHashMap<u64, MailboxRef<SessionEvent>>> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers a connection and assigns its session id.
     pub fn open_session(&self, mailbox: impl Mailbox<SessionEvent> + 'static) -> SessionId {
         self.open_session_with(|_| Arc::new(mailbox))
     }
 
-    /// Like [`Directory::open_session`], for a mailbox that depends on the session's number.
+    /// Assigns a session id to a connection, and registers the mailbox that `make_mailbox` builds
+    /// for the session's number.
     pub fn open_session_with(
         &self,
-        mailbox: impl FnOnce(u64) -> MailboxRef<SessionEvent>,
+        make_mailbox: impl FnOnce(u64) -> MailboxRef<SessionEvent>,
     ) -> SessionId {
-        let mut sessions = self.sessions();
+        let mut sessions = self.sessions.lock();
         let id = self.next_session.fetch_add(1, Ordering::Relaxed);
-        sessions.insert(id, mailbox(id));
+        let replaced = sessions.insert(id, make_mailbox(id));
+        assert!(replaced.is_none(), "session number {id} is used twice");
         SessionId {
             node: self.node,
             incarnation: self.incarnation,
@@ -306,7 +319,7 @@ impl Directory {
 
     /// Forgets a connection. Events for it are answered with [`SessionGone`] from now on.
     pub fn close_session(&self, session: SessionId) {
-        self.sessions().remove(&session.id);
+        self.sessions.lock().remove(&session.id);
     }
 
     /// Whether the session is open in this incarnation of this node.
@@ -316,62 +329,76 @@ impl Directory {
 
     /// The mailbox of a session of this node, while it is open.
     pub fn session_mailbox(&self, session: SessionId) -> Option<MailboxRef<SessionEvent>> {
-        let is_local = (session.node, session.incarnation) == (self.node, self.incarnation);
-        self.sessions()
-            .get(&session.id)
-            .filter(|_| is_local)
-            .cloned()
+        if !self.is_local_session(session) {
+            return None;
+        }
+        self.sessions.lock().get(&session.id).cloned()
     }
 
-    /// Records the failure detector's latest report on a node. If it has restarted since the report
-    /// before, returns the incarnation up to which all have ended.
-    pub fn peer_is(&self, node: NodeId, state: PeerState) -> Option<u64> {
-        let mut nodes = self.ended.write().unwrap_or_else(PoisonError::into_inner);
-        let ended = nodes.entry(node).or_default();
-        let replaced = state.incarnation().saturating_sub(1);
-        ended.is_down = !state.is_up();
-        let before = std::mem::replace(&mut ended.replaced, replaced);
+    /// Whether `session` was opened by this incarnation of this node. It may have ended since.
+    fn is_local_session(&self, session: SessionId) -> bool {
+        session.node == self.node && session.incarnation == self.incarnation
+    }
+
+    /// Records the failure detector's latest report on a node. If the node has restarted since the
+    /// report before, returns the incarnation up to which all have ended.
+    pub fn update_peer_state(&self, node: NodeId, state: PeerState) -> Option<u64> {
+        let replaced_up_to = state.incarnation().saturating_sub(1);
+        let mut nodes = self.liveness.write();
+        let liveness = nodes.entry(node).or_default();
+        liveness.is_down = !state.is_up();
+        let previous = std::mem::replace(&mut liveness.replaced_up_to, replaced_up_to);
         // `leader_is` takes this lock while it holds that of the groups.
         drop(nodes);
+
         if !state.is_up() {
-            self.node_down(node);
+            self.clear_leaderships_of(node);
         }
-        (1..replaced).contains(&before).then_some(replaced)
+        // A previous value of 0 means that no incarnation of the node was known.
+        let has_restarted = previous > 0 && previous < replaced_up_to;
+        has_restarted.then_some(replaced_up_to)
     }
 
+    /// Whether the failure detector's latest report says that `node` cannot be reached.
     fn is_down(&self, node: NodeId) -> bool {
-        self.ended
+        self.liveness
             .read()
-            .unwrap_or_else(PoisonError::into_inner)
             .get(&node)
-            .is_some_and(|ended| ended.is_down)
+            .is_some_and(|liveness| liveness.is_down)
     }
 
-    /// Records that the metadata mark the node's incarnations up to this one as down.
+    /// Records that the metadata mark all incarnations of `node` up to `incarnation` as down.
     pub fn marked_down(&self, node: NodeId, incarnation: u64) {
-        let mut ended = self.ended.write().unwrap_or_else(PoisonError::into_inner);
-        let ended = ended.entry(node).or_default();
-        ended.concluded = ended.concluded.max(incarnation);
+        let mut nodes = self.liveness.write();
+        let liveness = nodes.entry(node).or_default();
+        liveness.marked_down_up_to = liveness.marked_down_up_to.max(incarnation);
     }
 
-    /// Records that the metadata mark this incarnation as alive, perhaps again. Its sessions below
-    /// `from` have ended.
-    pub fn marked_alive(&self, node: NodeId, incarnation: u64, from: u64) {
-        let mut ended = self.ended.write().unwrap_or_else(PoisonError::into_inner);
-        let ended = ended.entry(node).or_default();
-        ended.concluded = ended.concluded.min(incarnation.saturating_sub(1));
-        ended.returned = ended.returned.max((incarnation, from));
+    /// Records that the metadata mark an incarnation of `node` as alive, perhaps again. Its
+    /// sessions with numbers below `sessions_from` have ended.
+    pub fn marked_alive(&self, node: NodeId, incarnation: u64, sessions_from: u64) {
+        let mut nodes = self.liveness.write();
+        let liveness = nodes.entry(node).or_default();
+        let predecessor = incarnation.saturating_sub(1);
+        liveness.marked_down_up_to = liveness.marked_down_up_to.min(predecessor);
+
+        let mark = AliveMark {
+            incarnation,
+            sessions_from,
+        };
+        liveness.last_marked_alive = liveness.last_marked_alive.max(mark);
     }
 
     /// Each node's latest incarnation that counts as ended.
     pub fn ended_incarnations(&self) -> Vec<(NodeId, u64)> {
-        let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
-        let latest =
-            |(node, ended): (&NodeId, &Ended)| (*node, ended.replaced.max(ended.concluded));
-        ended.iter().map(latest).collect()
+        let nodes = self.liveness.read();
+        nodes
+            .iter()
+            .map(|(node, liveness)| (*node, liveness.ended_up_to()))
+            .collect()
     }
 
-    /// The same directory, whose events go where these settings say.
+    /// Sets whether and where this node publishes events. By default it publishes none.
     pub fn with_events(self, settings: events::Settings) -> Self {
         Self {
             events: events::Events::new(self.view.clone(), settings),
@@ -379,6 +406,7 @@ impl Directory {
         }
     }
 
+    /// Where this node reports events, for the console and the event exchange.
     pub fn events(&self) -> &events::Events {
         &self.events
     }
@@ -386,102 +414,119 @@ impl Directory {
     /// Whether the session counts as ended because its node went down. Nothing would clean up state
     /// that is created for it now.
     pub fn has_ended(&self, session: SessionId) -> bool {
-        let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
-        ended.get(&session.node).is_some_and(|ended| {
-            let (returned, from) = ended.returned;
-            session.incarnation <= ended.replaced.max(ended.concluded)
-                || session.incarnation == returned && session.id < from
-        })
+        let nodes = self.liveness.read();
+        let Some(liveness) = nodes.get(&session.node) else {
+            return false;
+        };
+        let mark = liveness.last_marked_alive;
+        let predates_rejoin =
+            session.incarnation == mark.incarnation && session.id < mark.sessions_from;
+        session.incarnation <= liveness.ended_up_to() || predates_rejoin
     }
 
     /// The mailboxes of all open sessions, and the next session number, which is greater than all
     /// of theirs.
     pub fn session_mailboxes(&self) -> (Vec<MailboxRef<SessionEvent>>, u64) {
-        let sessions = self.sessions();
+        let sessions = self.sessions.lock();
         let mailboxes = sessions.values().cloned().collect();
         (mailboxes, self.next_session.load(Ordering::Relaxed))
     }
 
     /// Subscribes the session to the queue's leader changes. Returns the current leader.
     pub fn watch(&self, group: GroupId, session: SessionId) -> Leader {
-        let (leader, ask) = {
-            let mut groups = self.groups();
-            let entry = groups.entry(group).or_default();
-            if entry.leader.is_none() {
-                entry.leader = self.home(group);
-            }
-            entry.watchers.insert(session);
-            (self.resolve_leader(entry), entry.leader.is_none())
-        };
-        if ask {
+        let mut groups = self.groups.lock();
+        let record = self.record_of(&mut groups, group);
+        record.watchers.insert(session);
+        let leader = self.resolve_leader(record);
+        let must_ask = record.leader.is_none();
+        drop(groups);
+
+        if must_ask {
             self.ask(group, false);
         }
         leader
     }
 
-    /// Cancels a [`Directory::watch`].
+    /// Unsubscribes the session from the queue's leader changes.
     pub fn unwatch(&self, group: GroupId, session: SessionId) {
-        let ends = self.pending_ends.has_any(group);
-        if let Some(entry) = self.groups().get_mut(&group) {
+        // Pending "session ended" notices need the record, to be sent to each new leader.
+        let has_pending_ends = self.pending_ends.has_any(group);
+        if let Some(entry) = self.groups.lock().get_mut(&group) {
             entry.watchers.remove(&session);
         }
-        if !ends {
-            self.forget(group);
+        if !has_pending_ends {
+            self.remove_record_if_unused(group);
         }
     }
 
     /// Whether this node leads the queue, as far as it knows. If it has a replica and knows of no
     /// leader, it asks for one, because a dormant queue would elect none.
     pub fn leads(&self, group: GroupId) -> bool {
-        let leader = self.groups().get(&group).map(|entry| entry.leader);
-        if leader == Some(None) {
+        let Some(leader) = self.groups.lock().get(&group).map(|entry| entry.leader) else {
+            return false;
+        };
+        if leader.is_none() {
             self.ask(group, true);
         }
-        leader == Some(Some(self.node))
+        leader == Some(self.node)
     }
 
-    /// The home node of a transient queue, which acts as its leader.
-    fn home(&self, group: GroupId) -> Option<NodeId> {
+    /// The home node of a transient queue, which acts as its leader. `None` for any other group.
+    fn home_node(&self, group: GroupId) -> Option<NodeId> {
         self.view
             .queue_by_group(group)?
             .home()
             .map(|home| home.node)
     }
 
-    fn resolve_leader(&self, group: &Group) -> Leader {
-        match (group.leader, &group.mailbox) {
+    /// The record of `group` in `groups`, which is created if it is missing. The record of a
+    /// transient queue gets its home node as the leader.
+    fn record_of<'a>(
+        &self,
+        groups: &'a mut FxHashMap<GroupId, GroupRecord>,
+        group: GroupId,
+    ) -> &'a mut GroupRecord {
+        let record = groups.entry(group).or_default();
+        if record.leader.is_none() {
+            record.leader = self.home_node(group);
+        }
+        record
+    }
+
+    /// Where commands for the group of `record` must go.
+    fn resolve_leader(&self, record: &GroupRecord) -> Leader {
+        match (record.leader, &record.mailbox) {
             (Some(node), Some(mailbox)) if node == self.node => Leader::Local(mailbox.clone()),
             (Some(node), _) if node != self.node => Leader::Remote(node),
             _ => Leader::Unknown,
         }
     }
 
-    /// Asks the replicas who leads; the answer comes as [`SessionEvent::Leader`]. See
-    /// [`LeaderQuery::can_wait`].
+    /// Asks the queue's replicas who leads; the answer comes as [`SessionEvent::Leader`].
+    /// `can_wait` is passed on as [`LeaderQuery::can_wait`].
     pub fn ask(&self, group: GroupId, can_wait: bool) {
         let Some(queue) = self.view.queue_by_group(group) else {
             return;
         };
-        if let Some(entry) = self.groups().get_mut(&group) {
+        if let Some(entry) = self.groups.lock().get_mut(&group) {
             // Forget the known crashes: replicas that are still down will report theirs again.
             entry.crashed.clear();
         }
         for replica in queue.replicas() {
             if *replica == self.node {
-                self.deliver(
-                    group,
-                    Inbound::LeaderQuery {
-                        from: self.node,
-                        can_wait,
-                    },
-                );
+                let query = Inbound::LeaderQuery {
+                    from: self.node,
+                    can_wait,
+                };
+                self.deliver(group, query);
             } else {
                 self.tell(*replica, Kind::LeaderQuery(LeaderQuery { group, can_wait }));
             }
         }
     }
 
-    /// Sends one batch of a session's commands.
+    /// Sends one batch of a session's commands to the queue's leader. If that is unknown, asks the
+    /// replicas who leads.
     pub fn send(&self, group: GroupId, leader: &Leader, batch: Bytes) -> Result<(), NotSent> {
         match leader {
             Leader::Unknown => {
@@ -504,20 +549,22 @@ impl Directory {
 
     /// Asks the queue's leader to resend a session's unsettled deliveries.
     pub fn resync(&self, group: GroupId, leader: &Leader, request: queue::Resync) {
+        // If the request is lost, the session's retry timer repeats it.
         match leader {
             Leader::Unknown => {}
-            // If the request is lost, the session's retry timer repeats it.
-            Leader::Local(mailbox) => drop(mailbox.offer(Inbound::Resync(request))),
+            Leader::Local(mailbox) => {
+                let _ = mailbox.offer(Inbound::Resync(request));
+            }
             Leader::Remote(node) => {
-                drop(self.post(*node, Port::RESYNC, group, request.encode_to_vec().into()))
+                let _ = self.post(*node, Port::RESYNC, group, request.encode_to_vec().into());
             }
         }
     }
 
     /// Removes the directory's record of the group if no session watches the group and it has no
     /// local actor.
-    fn forget(&self, group: GroupId) {
-        if let Entry::Occupied(entry) = self.groups().entry(group)
+    fn remove_record_if_unused(&self, group: GroupId) {
+        if let Entry::Occupied(entry) = self.groups.lock().entry(group)
             && entry.get().watchers.is_empty()
             && entry.get().mailbox.is_none()
         {
@@ -531,20 +578,18 @@ impl Directory {
         self.register_dormant(group, mailbox);
     }
 
-    /// The same for a mailbox that starts its actor when that is needed.
+    /// Records the mailbox of the group's replica on this node, without counting its actor as
+    /// running. The mailbox starts the actor when that is needed.
     pub fn register_dormant(&self, group: GroupId, mailbox: MailboxRef<Inbound>) {
-        let mut groups = self.groups();
-        let entry = groups.entry(group).or_default();
-        entry.mailbox = Some(Arc::new(Bounded::new(mailbox)));
-        if entry.leader.is_none() {
-            entry.leader = self.home(group);
-        }
-        self.notify(group, entry);
+        let mut groups = self.groups.lock();
+        let record = self.record_of(&mut groups, group);
+        record.mailbox = Some(Arc::new(Bounded::new(mailbox)));
+        self.notify_leader(group, record);
     }
 
-    /// The group's actor on this node.
+    /// The mailbox of the group's actor on this node, if it has one.
     pub fn mailbox(&self, group: GroupId) -> Option<MailboxRef<Inbound>> {
-        self.groups().get(&group)?.mailbox.clone()
+        self.groups.lock().get(&group)?.mailbox.clone()
     }
 
     /// The actors that are told when another node changes.
@@ -555,9 +600,11 @@ impl Directory {
     /// Sends a message to the group's actor on this node. Drops it if there is no actor or its
     /// mailbox is full.
     pub fn deliver(&self, group: GroupId, message: Inbound) {
-        if let Some(mailbox) = self.mailbox(group)
-            && matches!(mailbox.offer(message), Err(Refused::Full))
-        {
+        let Some(mailbox) = self.mailbox(group) else {
+            return;
+        };
+        let result = mailbox.offer(message);
+        if result == Err(Refused::Full) {
             METRICS.mailbox_full.inc();
             tracing::debug!(group, "a full mailbox dropped a message");
         }
@@ -571,35 +618,41 @@ impl Directory {
         }
     }
 
-    /// Records the group's leader for an epoch. `None` says nothing: a replica that campaigns and
-    /// is then removed has an epoch that its group may never reach.
+    /// Records the group's leader for an epoch, and tells the sessions that watch the group.
+    ///
+    /// A `leader` of `None` is ignored, and so is its epoch: a replica that campaigns and is then
+    /// removed has an epoch that its group may never reach.
     pub fn leader_is(&self, group: GroupId, leader_epoch: LeaderEpoch, leader: Option<NodeId>) {
-        let mut groups = self.groups();
-        let Some(entry) = groups.get_mut(&group).filter(|_| leader.is_some()) else {
+        let Some(leader) = leader else {
+            return;
+        };
+        let mut groups = self.groups.lock();
+        let Some(entry) = groups.get_mut(&group) else {
             return;
         };
         // A leader that is elected again is announced again: it may have dropped deliveries in
         // between.
-        if leader_epoch < entry.leader_epoch
-            || (leader_epoch, leader) == (entry.leader_epoch, entry.leader)
-        {
+        let is_known = leader_epoch == entry.leader_epoch && entry.leader == Some(leader);
+        if is_known || leader_epoch < entry.leader_epoch {
             return;
         }
         entry.leader_epoch = leader_epoch;
-        if leader.is_some_and(|node| self.is_down(node)) && self.home(group).is_none() {
+
+        if self.is_down(leader) && self.home_node(group).is_none() {
             // No further report would come if that node stayed away, so the sessions must go on
             // asking who leads.
             tracing::debug!(group, "a leader is reported whose node is down");
-            if entry.leader.take().is_some() {
-                self.notify(group, entry);
+            if entry.leader.is_some() {
+                self.clear_leader(group, entry);
             }
-        } else {
-            entry.leader = leader;
-            entry.crashed.clear();
-            self.notify(group, entry);
-            drop(groups);
-            self.repeat_ends(group);
+            return;
         }
+
+        entry.leader = Some(leader);
+        entry.crashed.clear();
+        self.notify_leader(group, entry);
+        drop(groups);
+        self.resend_session_ends(group);
     }
 
     /// Records that the group's replica on `node` has crashed and stays down. If a majority of the
@@ -608,7 +661,7 @@ impl Directory {
         let Some(queue) = self.view.queue_by_group(group) else {
             return;
         };
-        let mut groups = self.groups();
+        let mut groups = self.groups.lock();
         let Some(entry) = groups.get_mut(&group) else {
             return;
         };
@@ -616,19 +669,13 @@ impl Directory {
         if entry.leader == Some(node) {
             // Clearing the leader makes the sessions ask who leads now, and every replica answers
             // that query.
-            entry.leader = None;
-            self.notify(group, entry);
+            self.clear_leader(group, entry);
         }
-        if 2 * entry.crashed.len() <= queue.replicas().len() {
-            return;
-        }
-        let sessions = self.sessions();
-        for watcher in &entry.watchers {
-            if let Some(mailbox) = sessions.get(&watcher.id) {
-                // The mailbox bound can be ignored: replicas only report a crash when it happens
-                // and when they are asked.
-                mailbox.force_send(SessionEvent::QueueCrashed { group });
-            }
+
+        if 2 * entry.crashed.len() > queue.replicas().len() {
+            // The mailbox bound can be ignored: replicas only report a crash when it happens and
+            // when they are asked.
+            self.force_send_to_watchers(&entry.watchers, || SessionEvent::QueueCrashed { group });
         }
     }
 
@@ -653,12 +700,11 @@ impl Directory {
 
     /// Clears the leader of the groups that an unreachable or sick node led. Their sessions ask for
     /// the next leader.
-    fn node_down(&self, node: NodeId) {
-        let mut groups = self.groups();
+    fn clear_leaderships_of(&self, node: NodeId) {
+        let mut groups = self.groups.lock();
         for (group, entry) in groups.iter_mut() {
-            if entry.leader == Some(node) && self.home(*group).is_none() {
-                entry.leader = None;
-                self.notify(*group, entry);
+            if entry.leader == Some(node) && self.home_node(*group).is_none() {
+                self.clear_leader(*group, entry);
             }
         }
     }
@@ -666,36 +712,33 @@ impl Directory {
     /// Tells the sessions of the queues that `node` leads to resend, because messages on its peer
     /// link may have been lost.
     pub fn peer_link_reset(&self, node: NodeId) {
-        self.pending_ends.hurry();
-        let groups = self.groups();
+        self.pending_ends.reset_backoff();
+        let groups = self.groups.lock();
         for (group, entry) in groups.iter() {
             if entry.leader == Some(node) {
-                self.notify(*group, entry);
+                self.notify_leader(*group, entry);
             }
         }
     }
 
-    /// The queue was deleted on all nodes. Returns the mailbox of its actor, if this node has one.
+    /// Forgets a queue that was deleted on all nodes, and tells the sessions that watch it. Returns
+    /// the mailbox of its actor, if this node has one.
     pub fn queue_gone(&self, group: GroupId) -> Option<MailboxRef<Inbound>> {
         self.queue_ended(group);
         self.running.leave(group);
-        self.groups().remove(&group)?.mailbox
+        self.groups.lock().remove(&group)?.mailbox
     }
 
     /// Tells the sessions that watch a queue that it was deleted. The published catalog must say so
     /// already.
     pub fn queue_ended(&self, group: GroupId) {
         let watchers = self
-            .groups()
+            .groups
+            .lock()
             .get_mut(&group)
             .map(|entry| std::mem::take(&mut entry.watchers));
-        let sessions = self.sessions();
-        for mailbox in watchers
-            .iter()
-            .flatten()
-            .filter_map(|watcher| sessions.get(&watcher.id))
-        {
-            mailbox.force_send(SessionEvent::QueueGone { group });
+        if let Some(watchers) = watchers {
+            self.force_send_to_watchers(&watchers, || SessionEvent::QueueGone { group });
         }
     }
 
@@ -703,37 +746,32 @@ impl Directory {
     /// continues on other nodes. Returns the actor's mailbox.
     pub fn replica_removed(&self, group: GroupId) -> Option<MailboxRef<Inbound>> {
         self.running.leave(group);
-        let mailbox = {
-            let mut groups = self.groups();
-            let entry = groups.get_mut(&group)?;
-            let mailbox = entry.mailbox.take();
-            if entry.leader == Some(self.node) {
-                entry.leader = None;
-                self.notify(group, entry);
-            }
-            mailbox
-        };
-        self.forget(group);
+
+        let mut groups = self.groups.lock();
+        let entry = groups.get_mut(&group)?;
+        let mailbox = entry.mailbox.take();
+        if entry.leader == Some(self.node) {
+            self.clear_leader(group, entry);
+        }
+        drop(groups);
+
+        self.remove_record_if_unused(group);
         mailbox
     }
 
     /// Handles a node's report that it has no replica of the group. If that node was recorded as
     /// the leader, asks the other nodes who leads.
     pub fn no_replica(&self, node: NodeId, group: GroupId) {
-        {
-            let mut groups = self.groups();
-            let Some(entry) = groups
-                .get_mut(&group)
-                .filter(|entry| entry.leader == Some(node))
-            else {
-                return;
-            };
-            if self.home(group).is_some() {
-                return;
-            }
-            entry.leader = None;
-            self.notify(group, entry);
+        let mut groups = self.groups.lock();
+        let Some(entry) = groups.get_mut(&group) else {
+            return;
+        };
+        if entry.leader != Some(node) || self.home_node(group).is_some() {
+            return;
         }
+        self.clear_leader(group, entry);
+        drop(groups);
+
         self.ask(group, false);
     }
 
@@ -754,37 +792,51 @@ impl Directory {
         self.stopping.store(true, Ordering::Release);
     }
 
+    /// Whether this incarnation only waits for its transient queues to hand their dead letters on.
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
     }
 
-    /// Tells the watching sessions who leads the group. The mailbox bound can be ignored: one
-    /// message per change of a queue that the session uses.
-    fn notify(&self, group: GroupId, entry: &Group) {
-        let leader = self.resolve_leader(entry);
-        let sessions = self.sessions();
-        for watcher in &entry.watchers {
+    /// Forgets who leads the group, and tells the watching sessions that its leader is unknown.
+    fn clear_leader(&self, group: GroupId, record: &mut GroupRecord) {
+        record.leader = None;
+        self.notify_leader(group, record);
+    }
+
+    /// Tells the watching sessions who leads the group.
+    fn notify_leader(&self, group: GroupId, record: &GroupRecord) {
+        let leader = self.resolve_leader(record);
+        // The mailbox bound can be ignored: one message per change of a queue that the session
+        // uses.
+        self.force_send_to_watchers(&record.watchers, || SessionEvent::Leader {
+            group,
+            leader: leader.clone(),
+        });
+    }
+
+    /// Sends an event to each of `watchers` that is still open, even if its mailbox is full.
+    fn force_send_to_watchers(
+        &self,
+        watchers: &FxHashSet<SessionId>,
+        make_event: impl Fn() -> SessionEvent,
+    ) {
+        let sessions = self.sessions.lock();
+        for watcher in watchers {
             if let Some(mailbox) = sessions.get(&watcher.id) {
-                mailbox.force_send(SessionEvent::Leader {
-                    group,
-                    leader: leader.clone(),
-                });
+                mailbox.force_send(make_event());
             }
         }
     }
 
     /// Delivers a queue's events to a local session. Returns whether the session exists.
     pub fn session_events(&self, session: u64, events: Events) -> bool {
-        let mailbox = self.sessions().get(&session).cloned();
-        match mailbox {
-            // The mailbox bound can be ignored: deliveries are limited by the consumers' credit,
-            // other events by the session's window of unapplied commands.
-            Some(mailbox) => {
-                mailbox.force_send(SessionEvent::Events(events));
-                true
-            }
-            None => false,
-        }
+        let Some(mailbox) = self.sessions.lock().get(&session).cloned() else {
+            return false;
+        };
+        // The mailbox bound can be ignored: deliveries are limited by the consumers' credit, other
+        // events by the session's window of unapplied commands.
+        mailbox.force_send(SessionEvent::Events(events));
+        true
     }
 
     /// Wraps a queue's events for a session on another node.
@@ -842,11 +894,15 @@ impl Directory {
         self.tell(to, Kind::SessionGone(gone));
     }
 
-    /// This node, and those that have sent something recently.
+    /// The other nodes that have sent something recently, followed by this node.
     pub fn reachable(&self) -> Vec<NodeId> {
-        let peers = self.transport.peers().into_iter();
-        let up = peers.filter(|(_, state)| matches!(state, PeerState::Up { .. }));
-        up.map(|(node, _)| node).chain([self.node]).collect()
+        self.transport
+            .peers()
+            .into_iter()
+            .filter(|(_, state)| matches!(state, PeerState::Up { .. }))
+            .map(|(node, _)| node)
+            .chain([self.node])
+            .collect()
     }
 
     /// The nodes that have authenticated to this incarnation.
@@ -860,7 +916,8 @@ impl Directory {
 }
 
 /// The message that announces a group's leader to another node.
-pub fn leader_is(group: GroupId, (recovery_epoch, term): LeaderEpoch, leader: NodeId) -> Kind {
+pub fn leader_is(group: GroupId, leader_epoch: LeaderEpoch, leader: NodeId) -> Kind {
+    let (recovery_epoch, term) = leader_epoch;
     Kind::LeaderAnnouncement(LeaderAnnouncement {
         group,
         term,

@@ -12,8 +12,8 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use serde_json::Value as Json;
 use tokio::sync::Notify;
 use warren_machines::metadata::{Catalog, EVENT_EXCHANGE, TrackedConnection, View};
@@ -31,7 +31,9 @@ use crate::metrics::METRICS;
 mod changes;
 mod tracker;
 
+/// The routing key of the event for a connection's start.
 pub const CONNECTION_CREATED: &str = "connection.created";
+/// The routing key of the event for a connection's end.
 pub const CONNECTION_CLOSED: &str = "connection.closed";
 /// The field that names who has caused an event.
 pub const AUTHOR: &str = "user_who_performed_action";
@@ -42,12 +44,15 @@ pub const PROPERTIES_LEN_MAX: usize = (8 << 10) - 20;
 /// The number of summaries that a node keeps.
 const HISTORY_LEN_MAX: usize = 500;
 
+/// The configuration of the event exchange.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
     /// Whether this node publishes its events.
     pub is_enabled: bool,
     /// The vhost of the event exchange.
     pub vhost: VhostName,
+    /// The limit for the memory of the events that wait to be published. It applies to ordinary and
+    /// urgent events separately.
     pub backlog_bytes_max: usize,
 }
 
@@ -56,9 +61,10 @@ pub struct Settings {
 pub struct Event {
     /// The routing key.
     pub key: String,
-    /// In milliseconds since 1970.
+    /// When the event happened, in milliseconds since 1970.
     pub at_ms: u64,
     pub fields: PackedTable,
+    /// Set if the event reports the start or the end of a connection.
     pub transition: Option<Transition>,
 }
 
@@ -77,24 +83,41 @@ pub struct Summary {
     pub text: String,
 }
 
-/// This node's events.
+/// This node's events: their recent history, and those that wait to be published.
 pub struct Events {
     view: View,
     settings: Settings,
     history: Mutex<VecDeque<Summary>>,
-    /// The ordinary events, and the [urgent](Event::is_urgent) ones. Each has the whole limit.
-    backlogs: Mutex<[Backlog; 2]>,
-    /// See [`Events::note_gap`].
+    backlogs: Mutex<Backlogs>,
+    /// Whether a connection has started without an event since the last [`Events::take_gap`].
     has_gap: AtomicBool,
     /// Notified when the backlog has got an event.
     pub arrived: Notify,
 }
 
+/// The events that wait to be published. Each of the two backlogs has the whole limit.
+#[derive(Default)]
+struct Backlogs {
+    ordinary: Backlog,
+    /// The events that are published [even during an alarm](Event::is_urgent).
+    urgent: Backlog,
+}
+
 #[derive(Default)]
 struct Backlog {
     events: Vec<Event>,
+    /// The estimated memory of `events`.
     bytes: usize,
+    /// Whether a dropped event was logged since this backlog was last emptied.
     has_warned: bool,
+}
+
+impl Backlog {
+    /// Empties the backlog, and returns its events.
+    fn take(&mut self) -> Vec<Event> {
+        METRICS.event_backlog.sub(self.bytes as i64);
+        std::mem::take(self).events
+    }
 }
 
 /// Converts a JSON object to an event's fields. Those that are null or cannot be converted are left
@@ -103,29 +126,33 @@ pub fn fields(object: Json) -> Table {
     let Json::Object(object) = object else {
         return Table::new();
     };
-    let set = object.into_iter().filter(|(_, value)| !value.is_null());
-    set.flat_map(|field| {
-        from_json(&[field].into_iter().collect())
-            .unwrap_or_default()
-            .0
-    })
-    .collect()
+    // Each field is converted by itself, so that one bad field does not cost the others.
+    object
+        .into_iter()
+        .filter(|(_, value)| !value.is_null())
+        .filter_map(|field| from_json(&[field].into_iter().collect()).ok())
+        .flat_map(|Table(fields)| fields)
+        .collect()
 }
 
-/// The same, and one more field, which is a client's table and keeps its types.
+/// Converts a JSON object to an event's fields, and adds a client's `table` as the field `name`.
+/// That table keeps its types, which JSON would lose.
 pub fn fields_with(object: Json, name: &'static str, table: Table) -> Table {
     let mut fields = fields(object);
     fields.insert(name, Value::Table(table));
     fields
 }
 
-/// The stand-in for the Erlang pid of a connection (`channel` 0) or a channel. Unlike in listings,
-/// it has the incarnation: the end of a connection may be reported after its node has restarted.
+/// The text that replaces the Erlang pid of a connection (`channel` 0) or a channel in events.
+/// Unlike in listings, it has the incarnation: the end of a connection may be reported after its
+/// node has restarted.
 pub fn pid(node: &str, session: SessionId, channel: u16) -> String {
     format!("<{node}.{}.{}.{channel}>", session.incarnation, session.id)
 }
 
 impl Event {
+    /// Creates an event with the routing key `key`. Leaves out its largest fields if they exceed
+    /// [`PROPERTIES_LEN_MAX`].
     pub fn new(key: &str, at_ms: u64, fields: Table) -> Self {
         let mut properties = Properties {
             headers: Some(fields),
@@ -140,14 +167,14 @@ impl Event {
         }
     }
 
-    /// Whether it is published even during an alarm. Clients cannot cause many of these.
+    /// Whether the event is published even during an alarm. Clients cannot cause many such events.
     fn is_urgent(&self) -> bool {
         ["alarm.", "node.", "maintenance.", "warren."]
             .iter()
             .any(|prefix| self.key.starts_with(prefix))
     }
 
-    /// Its estimated memory, in bytes. Buffers may have twice the room that they use.
+    /// The event's estimated memory, in bytes. Buffers may have twice the room that they use.
     fn size(&self) -> usize {
         2 * (size_of::<Self>() + self.key.len() + self.fields.encoded_len())
     }
@@ -155,23 +182,18 @@ impl Event {
 
 impl Events {
     pub fn new(view: View, settings: Settings) -> Self {
-        let (history, backlogs, has_gap, arrived) = Default::default();
         Self {
             view,
             settings,
-            history,
-            backlogs,
-            has_gap,
-            arrived,
+            history: Mutex::default(),
+            backlogs: Mutex::default(),
+            has_gap: AtomicBool::new(false),
+            arrived: Notify::new(),
         }
     }
 
     pub fn settings(&self) -> &Settings {
         &self.settings
-    }
-
-    fn backlogs(&self) -> MutexGuard<'_, [Backlog; 2]> {
-        self.backlogs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether this node publishes events, and one with this key may reach a queue.
@@ -193,55 +215,59 @@ impl Events {
         !targets.is_empty() || exchange.alternate.is_some()
     }
 
-    /// Has an event published if it is [wanted](Events::wants). Only then are its fields computed.
+    /// Adds an event to the backlog if it is [wanted](Events::wants). Only then is `fields` called.
     pub fn publish(&self, key: &str, fields: impl FnOnce() -> Table) {
         if self.wants(key) {
             self.push(Event::new(key, clock::wall_ms(), fields()));
         }
     }
 
-    /// Adds an event to the backlog, or drops it.
+    /// Adds an event to the backlog. If that is full, drops the event and counts it.
     pub fn push(&self, event: Event) {
         let size = event.size();
-        let mut backlogs = self.backlogs();
-        let backlog = &mut backlogs[usize::from(event.is_urgent())];
+        let mut backlogs = self.backlogs.lock();
+        let backlog = if event.is_urgent() {
+            &mut backlogs.urgent
+        } else {
+            &mut backlogs.ordinary
+        };
+
         if backlog.bytes + size > self.settings.backlog_bytes_max {
             if let Some(Transition::Opened(..)) = event.transition {
                 self.note_gap();
             }
-            if !std::mem::replace(&mut backlog.has_warned, true) {
+            if !backlog.has_warned {
+                backlog.has_warned = true;
                 tracing::warn!(
                     bytes = backlog.bytes,
                     "events are dropped, because too many wait to be published"
                 );
             }
-            return count_dropped("backlog_full", 1);
+            count_dropped("backlog_full", 1);
+            return;
         }
+
         backlog.bytes += size;
         backlog.events.push(event);
         METRICS.event_backlog.add(size as i64);
         self.arrived.notify_one();
     }
 
-    /// Empties the backlog. During an alarm, only the urgent events are taken.
+    /// Removes and returns the waiting events, the urgent ones first. During an alarm, only the
+    /// urgent events are taken.
     pub fn take(&self, is_alarmed: bool) -> Vec<Event> {
-        let mut events = Vec::new();
-        for backlog in self
-            .backlogs()
-            .iter_mut()
-            .rev()
-            .take(if is_alarmed { 1 } else { 2 })
-        {
-            METRICS.event_backlog.sub(backlog.bytes as i64);
-            events.extend(std::mem::take(backlog).events);
+        let mut backlogs = self.backlogs.lock();
+        let mut events = backlogs.urgent.take();
+        if !is_alarmed {
+            events.extend(backlogs.ordinary.take());
         }
         events
     }
 
+    /// Whether no event waits to be published.
     pub fn is_empty(&self) -> bool {
-        self.backlogs()
-            .iter()
-            .all(|backlog| backlog.events.is_empty())
+        let backlogs = self.backlogs.lock();
+        backlogs.ordinary.events.is_empty() && backlogs.urgent.events.is_empty()
     }
 
     /// Notes that a connection has started without an event.
@@ -249,14 +275,14 @@ impl Events {
         self.has_gap.store(true, Ordering::Relaxed);
     }
 
-    /// Whether that has happened since the last call.
+    /// Whether a connection has started without an event since the last call.
     pub fn take_gap(&self) -> bool {
         self.has_gap.swap(false, Ordering::Relaxed)
     }
 
-    /// Adds an event to the console's history.
+    /// Adds an event to the console's history, in place of the oldest one if the history is full.
     pub fn summarize(&self, kind: &'static str, text: String) {
-        let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = self.history.lock();
         if history.len() == HISTORY_LEN_MAX {
             history.pop_front();
         }
@@ -269,16 +295,11 @@ impl Events {
 
     /// The latest summaries, oldest first.
     pub fn history(&self) -> Vec<Summary> {
-        self.history
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .iter()
-            .cloned()
-            .collect()
+        self.history.lock().iter().cloned().collect()
     }
 }
 
-/// Counts events that may be missing in a queue.
+/// Counts `count` events that were dropped for `reason`, and so may be missing in a queue.
 pub fn count_dropped(reason: &str, count: u64) {
     METRICS
         .dropped_events

@@ -20,8 +20,9 @@ const TURN_MS: u64 = 3;
 const FILTER_PARTS: u32 = 4;
 
 thread_local! {
-    /// Streams take their [`FilterTurn`]s one at a time. Each holds a reference from its request to
-    /// the end of its rest.
+    /// The one permit by which a thread's streams take their [`FilterTurn`]s one at a time. Each
+    /// stream holds a reference from its request for a turn to the end of the pause that follows
+    /// it.
     static FILTERING: Arc<Semaphore> = Arc::new(Semaphore::new(1));
 }
 
@@ -37,14 +38,16 @@ pub async fn yield_fairly() {
     let _yields = std::pin::pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&waker));
     poll_fn(|context| {
         state.task.register(context.waker());
-        match state.have_others_run.load(Ordering::Relaxed) {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        if state.have_others_run.load(Ordering::Relaxed) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
         }
     })
     .await;
 }
 
+/// The waker of [`yield_fairly`], which only the runtime's own yield can trigger.
 #[derive(Debug, Default)]
 struct FairYield {
     have_others_run: AtomicBool,
@@ -61,15 +64,16 @@ impl Wake for FairYield {
 /// The time in which an actor has handled messages without a break. Left alone, actix goes on for
 /// as long as the mailbox has any.
 #[derive(Debug, Default)]
-pub struct Turn {
+pub struct ActorTurn {
     began_ms: u64,
     /// When the latest handler ended.
     handled_ms: u64,
-    /// By how much it may be longer than [`TURN_MS`].
+    /// By how many milliseconds the turn may be longer than [`TURN_MS`].
     extra_ms: u64,
 }
 
-impl Turn {
+impl ActorTurn {
+    /// Creates the turn of an actor that may work `extra_ms` longer than others before it yields.
     pub fn longer_by(extra_ms: u64) -> Self {
         Self {
             extra_ms,
@@ -77,13 +81,14 @@ impl Turn {
         }
     }
 
-    /// Must be called at the end of a handler that ran from `began_ms` to `now_ms`. After
-    /// [`TURN_MS`] without a break, makes the actor yield before its next message.
+    /// Accounts for a handler that ran from `began_ms` to `now_ms`, and must be called at its end.
+    /// After [`TURN_MS`] without a break, makes the actor yield before its next message.
     pub fn handled<A>(&mut self, ctx: &mut actix::Context<A>, began_ms: u64, now_ms: u64)
     where
         A: Actor<Context = actix::Context<A>>,
     {
-        if began_ms != self.handled_ms {
+        let had_break = began_ms != self.handled_ms;
+        if had_break {
             self.began_ms = began_ms;
         }
         self.handled_ms = now_ms;
@@ -96,39 +101,45 @@ impl Turn {
 }
 
 /// A stream's turn to evaluate filter expressions. Clients choose what those cost, and one message
-/// can take many times [`TURN_MS`], so the stream pays for the measured time with a rest.
+/// can take many times [`TURN_MS`], so the stream pays for the measured time with a pause.
 pub struct FilterTurn(OwnedSemaphorePermit);
 
 impl FilterTurn {
+    /// Waits until no other stream of this thread has the turn.
     pub async fn wait() -> Self {
-        Self(
-            FILTERING
-                .with(Arc::clone)
-                .acquire_owned()
-                .await
-                .expect("the semaphore is never closed"),
-        )
+        let semaphore = FILTERING.with(Arc::clone);
+        let permit = semaphore.acquire_owned().await;
+        Self(permit.expect("the semaphore is never closed"))
     }
 
-    /// Calls `work` at once. The future completes when the stream may ask for its next turn.
+    /// Calls `work` at once, and measures its processor time. The returned future completes when
+    /// the stream may ask for its next turn.
     pub fn take(self, work: &mut dyn FnMut()) -> impl Future<Output = ()> + use<> {
         // A turn of less than a millisecond counts as 0 or 1, which is right on average.
         let began_ms = thread_cpu_ms();
         work();
-        self.rest(Duration::from_millis(thread_cpu_ms() - began_ms))
+        self.pause_after(Duration::from_millis(thread_cpu_ms() - began_ms))
     }
 
-    /// No filter of the thread runs for as long as this one has. The remainder of the rest delays
-    /// only this stream.
-    async fn rest(self, used: Duration) {
-        if used.is_zero() {
-            return yield_fairly().await;
+    /// Ends a turn that took `work_time`, with a pause that keeps the thread's filters within one
+    /// part in [`FILTER_PARTS`] of its time.
+    async fn pause_after(self, work_time: Duration) {
+        if work_time.is_zero() {
+            yield_fairly().await;
+            return;
         }
-        let line = Arc::clone(self.0.semaphore());
-        tokio::time::sleep(used).await;
+
+        // No filter of the thread runs for as long as this one has.
+        let semaphore = Arc::clone(self.0.semaphore());
+        tokio::time::sleep(work_time).await;
         drop(self);
-        let streams = Arc::strong_count(&line) as u32 - 1;
-        tokio::time::sleep(used * (FILTER_PARTS * streams - 2)).await;
+
+        // The remainder of the pause delays only this stream. Apart from the thread's own, each
+        // reference to the semaphore is a stream that filters. The work and the sleep above have
+        // taken two of this stream's parts already.
+        let stream_count = Arc::strong_count(&semaphore) as u32 - 1;
+        let remaining_parts = FILTER_PARTS * stream_count - 2;
+        tokio::time::sleep(work_time * remaining_parts).await;
     }
 }
 
@@ -151,7 +162,7 @@ mod tests {
     struct Worker {
         name: char,
         turns: Rc<RefCell<String>>,
-        turn: Turn,
+        turn: ActorTurn,
     }
 
     impl Actor for Worker {
@@ -177,7 +188,7 @@ mod tests {
                 Worker {
                     name,
                     turns,
-                    turn: Turn::default(),
+                    turn: ActorTurn::default(),
                 }
                 .start()
             };
@@ -201,7 +212,11 @@ mod tests {
     async fn no_filter_of_the_thread_runs_right_after_a_costly_one() {
         use futures_util::FutureExt as _;
 
-        let mut rest = Box::pin(FilterTurn::wait().await.rest(Duration::from_secs(3_600)));
+        let mut rest = Box::pin(
+            FilterTurn::wait()
+                .await
+                .pause_after(Duration::from_secs(3_600)),
+        );
         assert!(
             (&mut rest).now_or_never().is_none() && FilterTurn::wait().now_or_never().is_none()
         );

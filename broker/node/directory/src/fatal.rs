@@ -5,8 +5,9 @@
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
 
+use parking_lot::Mutex;
 use warren_cluster::{group, log};
 use warren_host::data_dir::{DAMAGE, INCARNATION, OUTDATED, store_number, store_text};
 use warren_host::resources::free_bytes;
@@ -26,10 +27,11 @@ pub const EXIT_FORGOTTEN: u8 = 78;
 /// Exit status of a node whose build is too old for the format version of its cluster or its data.
 pub const EXIT_VERSION: u8 = 76;
 
+/// The node's data directory, once [`watch`] has been called.
 static DATA_DIR: OnceLock<PathBuf> = OnceLock::new();
 
-/// From now on, a panic ends the process unless it is [contained](crate::contain), and every fatal
-/// error names the node's data directory.
+/// Installs the panic hook. From now on, a panic ends the process unless it is
+/// [contained](crate::contain), and every fatal error names `data_dir`.
 pub fn watch(data_dir: &Path) {
     // Only tests start a second node in one process. Their logs name the first node's directory.
     let _ = DATA_DIR.set(data_dir.to_path_buf());
@@ -42,7 +44,12 @@ pub fn watch(data_dir: &Path) {
             .location()
             .map(ToString::to_string)
             .unwrap_or_default();
-        tracing::error!(reason, location, data_dir = %data_dir_text(), "the node stops: a component panicked");
+        tracing::error!(
+            reason,
+            location,
+            data_dir = %data_dir_text(),
+            "the node stops: a component panicked"
+        );
         exit(EXIT_BROKEN)
     }));
 }
@@ -55,10 +62,9 @@ pub fn watch(data_dir: &Path) {
 pub fn stop(reason: &log::Error) -> ! {
     if reason.is_damage() {
         // The next start names the store itself.
-        let cause: &dyn Display = if let log::Error::Damaged { reason, .. } = reason {
-            reason
-        } else {
-            reason
+        let cause: &dyn Display = match reason {
+            log::Error::Damaged { reason: cause, .. } => cause,
+            _ => reason,
         };
         stop_for_damage(DAMAGE, cause, reason);
     }
@@ -78,17 +84,27 @@ fn stop_for_damage(file: &str, cause: &dyn Display, reason: &dyn Display) -> ! {
     static FIRST: Mutex<()> = Mutex::new(());
     let _first = FIRST.lock();
     if let Some(data_dir) = DATA_DIR.get() {
-        let recorded = store_text(&data_dir.join(file), &cause.to_string());
+        let recording = store_text(&data_dir.join(file), &cause.to_string());
         tracing::error!(%reason, "the node starts again: its store is damaged or outdated");
-        let error = recorded.map_or_else(|error| error, |()| Stage::start_again(None).into());
-        tracing::error!(
-            error = format!("{error:#}"),
-            "the node cannot start again by itself"
-        );
+        restart_if_recorded(recording);
     }
     stop_for_store(reason)
 }
 
+/// Restarts the process if `recording` what the next start must know has succeeded. Returns only if
+/// that or the restart has failed, and logs why.
+fn restart_if_recorded(recording: anyhow::Result<()>) {
+    let error = match recording {
+        Ok(()) => Stage::start_again(None).into(),
+        Err(error) => error,
+    };
+    tracing::error!(
+        error = format!("{error:#}"),
+        "the node cannot start again by itself"
+    );
+}
+
+/// Ends the process with [`EXIT_STORE`].
 fn stop_for_store(reason: &dyn Display) -> ! {
     tracing::error!(%reason, data_dir = %data_dir_text(), "the node stops: its store failed");
     exit(EXIT_STORE)
@@ -97,41 +113,49 @@ fn stop_for_store(reason: &dyn Display) -> ! {
 /// Ends the process because the cluster has removed or abandoned this node. A node that an operator
 /// told to leave restarts as a stopped node without data instead.
 pub fn forgotten(reason: &str) -> ! {
-    if let (Stage::Leaves, Some(data_dir)) = (Stage::of_process(), DATA_DIR.get()) {
+    if Stage::of_process() == Stage::Leaves
+        && let Some(data_dir) = DATA_DIR.get()
+    {
         // An operator told this node to leave the cluster, so it restarts without its data.
         let error = reset::after_leaving(data_dir);
         tracing::error!(%error, "the node has left its cluster, and keeps its data");
     }
-    tracing::error!(reason, data_dir = %data_dir_text(), "the node stops: it was removed from the cluster");
+    tracing::error!(
+        reason,
+        data_dir = %data_dir_text(),
+        "the node stops: it was removed from the cluster"
+    );
     exit(EXIT_FORGOTTEN)
 }
 
 /// Ends the process because this node has a membership conflict with an existing cluster of the
 /// same name.
 pub fn membership_conflict(reason: &dyn Display) -> ! {
-    if let Some(data_dir) = DATA_DIR.get().filter(|data_dir| reset::is_blank(data_dir)) {
+    if let Some(data_dir) = DATA_DIR.get()
+        && reset::is_blank(data_dir)
+    {
         tracing::warn!(%reason, "this blank node starts over to join the existing cluster");
         let error = reset::try_again(data_dir);
         tracing::error!(%error, "the node cannot start over");
     }
-    tracing::error!(%reason, data_dir = %data_dir_text(), "the node stops: it cannot be part of the existing cluster");
+    tracing::error!(
+        %reason,
+        data_dir = %data_dir_text(),
+        "the node stops: it cannot be part of the existing cluster"
+    );
     exit(EXIT_FORGOTTEN)
 }
 
-/// Restarts the process with an incarnation above this one, which the cluster remembers of an
-/// earlier process.
+/// Restarts the process with an incarnation above `incarnation`, which the cluster remembers of an
+/// earlier process of this node.
 pub fn start_after(incarnation: u64) -> ! {
     tracing::warn!(
         incarnation,
         "the node starts again: its clock is behind, or was ahead at an earlier start"
     );
     if let Some(data_dir) = DATA_DIR.get() {
-        let recorded = store_number(&data_dir.join(INCARNATION), incarnation);
-        let error = recorded.map_or_else(|error| error, |()| Stage::start_again(None).into());
-        tracing::error!(
-            error = format!("{error:#}"),
-            "the node cannot start again by itself"
-        );
+        let recording = store_number(&data_dir.join(INCARNATION), incarnation);
+        restart_if_recorded(recording);
     }
     exit(EXIT_BROKEN)
 }
@@ -153,7 +177,11 @@ pub fn broken_metadata(entry: u64, panic: &contain::Panic) -> ! {
 pub fn stop_group(reason: &group::Error) -> ! {
     match reason {
         group::Error::Version { .. } => {
-            tracing::error!(%reason, data_dir = %data_dir_text(), "the node stops: its cluster runs a later version");
+            tracing::error!(
+                %reason,
+                data_dir = %data_dir_text(),
+                "the node stops: its cluster runs a later version"
+            );
             exit(EXIT_VERSION)
         }
         group::Error::Log(error) => stop(error),
@@ -162,6 +190,7 @@ pub fn stop_group(reason: &group::Error) -> ! {
     }
 }
 
+/// The node's data directory, for the log; empty if it is not known yet.
 fn data_dir_text() -> String {
     DATA_DIR
         .get()

@@ -41,9 +41,11 @@ pub struct Sockets {
 impl Sockets {
     /// Derives the socket limits from this process's file descriptor limit.
     pub fn of_process() -> Self {
-        Self::within(limit_now())
+        Self::within(current_limit())
     }
 
+    /// Divides what a `limit` of file descriptors leaves for clients among the kinds of sockets.
+    /// Each minor kind gets a fraction, up to a cap, and client connections get the remainder.
     fn within(limit: u64) -> Self {
         let files = limit.saturating_sub(RESERVED).max(FOR_CLIENTS_MIN);
         let files = usize::try_from(files).unwrap_or(usize::MAX);
@@ -65,7 +67,7 @@ impl Sockets {
     }
 }
 
-/// Raises the limit for this process as far as the system lets it. Returns the limit.
+/// Raises this process's limit for open files as far as the system lets it. Returns the new limit.
 pub fn raise_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -75,7 +77,7 @@ pub fn raise_limit() -> u64 {
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
         tracing::warn!(%error, "the limit for open files cannot be raised");
     }
-    let limit = limit_now();
+    let limit = current_limit();
     if limit < RESERVED + FOR_CLIENTS_MIN {
         tracing::warn!(
             limit,
@@ -86,12 +88,13 @@ pub fn raise_limit() -> u64 {
     limit
 }
 
-fn limit_now() -> u64 {
+/// This process's limit for open files; `u64::MAX` if it has none.
+fn current_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// From now on, files that this process creates can only be read by its user. Also denies other
-/// users access to `directory`, which holds messages and password hashes.
+/// Denies other users access to `directory`, which holds messages and password hashes, and to all
+/// files that this process creates from now on.
 pub fn keep_private(directory: &Path) -> io::Result<()> {
     umask(Mode::RWXG | Mode::RWXO);
     let mode = fs::metadata(directory)?.permissions().mode();

@@ -67,7 +67,7 @@ impl<M: Send> Mailbox<M> for tokio::sync::mpsc::UnboundedSender<M> {
     }
 
     fn force_send(&self, message: M) {
-        drop(self.send(message));
+        let _ = self.send(message);
     }
 }
 

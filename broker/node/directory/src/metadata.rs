@@ -31,11 +31,12 @@ pub struct Unavailable;
 pub struct Submit {
     /// Identifies the request.
     pub request: Request,
-    /// The command as it goes into the log. `None`: see [`MetadataClient::put_in_force`].
+    /// The command as it goes into the log. `None` for a request that changes nothing, and only
+    /// waits for the published routes: see [`MetadataClient::put_in_force`].
     pub command: Option<Bytes>,
     /// Gets the outcome once the change holds here and on every reachable node. Dropped on timeout.
     pub answer: Option<oneshot::Sender<Outcome>>,
-    /// See [`Change::is_topology`].
+    /// Whether the change concerns only the topology, as decided by [`Change::is_topology`].
     pub is_topology: bool,
     /// Requests with the same key share one change while that is on its way.
     pub shared: Option<Shared>,
@@ -43,11 +44,13 @@ pub struct Submit {
     pub user: Option<UserName>,
 }
 
-/// The declarations that each client of a protocol asks for until they are made, so that a fleet
-/// would repeat them for every device.
+/// The key of a declaration that several requesters can share. Each client of a protocol asks for
+/// these declarations until they are made, so a fleet would repeat them for every device.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shared {
+    /// The declaration of a protocol's store in a vhost.
     Store(VhostName, QueueName),
+    /// The declaration of one of this node's inboxes.
     Inbox(VhostName, QueueName),
 }
 
@@ -57,11 +60,12 @@ pub struct MetadataClient {
     view: View,
     node_incarnation: NodeIncarnation,
     actor: MailboxRef<Submit>,
-    next: Arc<AtomicU64>,
+    next_request_id: Arc<AtomicU64>,
     /// When the replica last had a leader and was not waiting in vain for a change, by
     /// [`crate::clock::own_ms`].
     advanced_ms: Arc<AtomicU64>,
     leads: Arc<AtomicBool>,
+    /// The user to whom events attribute this handle's changes; `None` for the broker.
     user: Option<UserName>,
 }
 
@@ -76,7 +80,7 @@ impl MetadataClient {
             view,
             node_incarnation,
             actor: Arc::new(actor),
-            next: Arc::new(AtomicU64::new(1)),
+            next_request_id: Arc::new(AtomicU64::new(1)),
             advanced_ms: Arc::default(),
             leads: Arc::default(),
             user: None,
@@ -97,11 +101,13 @@ impl MetadataClient {
         &self.view
     }
 
-    /// Records that the replica advances.
+    /// Records that the replica could make changes at `now_ms`, so that it does not count as
+    /// [stalled](Self::is_stalled).
     pub fn note_advance(&self, now_ms: u64) {
         self.advanced_ms.store(now_ms, Ordering::Relaxed);
     }
 
+    /// Records whether this node leads the metadata's group.
     pub fn set_leads(&self, leads: bool) {
         self.leads.store(leads, Ordering::Relaxed);
     }
@@ -118,16 +124,17 @@ impl MetadataClient {
         now_ms.saturating_sub(self.advanced_ms.load(Ordering::Relaxed)) > STALLED_MS
     }
 
-    fn request(&self) -> Request {
+    /// Allocates the identity of a new request.
+    fn next_request(&self) -> Request {
         Request {
             node: self.node_incarnation.node,
             incarnation: self.node_incarnation.incarnation,
-            id: self.next.fetch_add(1, Ordering::Relaxed),
+            id: self.next_request_id.fetch_add(1, Ordering::Relaxed),
         }
     }
 
-    /// Waits until the view shows the changes that other nodes have answered so far. Only a node
-    /// that lags has to.
+    /// Waits until this node's view shows the changes that other nodes have answered so far.
+    /// Returns at once unless this node lags.
     pub async fn catch_up(&self) {
         let required = self.view.required();
         while self.view.served() < required {
@@ -141,21 +148,36 @@ impl MetadataClient {
         self.ask(change).await.map_err(|_| Unavailable)
     }
 
-    /// Like [`MetadataClient::submit`], for callers that cannot await. The receiver gets the
-    /// outcome, or is closed where `submit` would fail.
+    /// Submits a change, for callers that cannot await. The receiver gets the outcome once the
+    /// change holds on every reachable node, and is closed if no majority answers in time.
     pub fn ask(&self, change: Change) -> oneshot::Receiver<Outcome> {
-        let (answer, outcome) = oneshot::channel();
-        if let Err(refusal) = change
+        let (outcome_tx, outcome_rx) = oneshot::channel();
+        let validity = change
             .check_size()
-            .and_then(|()| change.check_version(self.view.catalog().version()))
-        {
+            .and_then(|()| change.check_version(self.view.catalog().version()));
+        if let Err(refusal) = validity {
             // The receiver is still here, so this cannot fail.
-            let _ = answer.send(Outcome::Refused(refusal));
-            return outcome;
+            let _ = outcome_tx.send(Outcome::Refused(refusal));
+            return outcome_rx;
         }
-        let request = self.request();
-        let command = Some(change.encode(request));
-        let shared = match &change {
+
+        let request = self.next_request();
+        // The mailbox bound can be ignored: each channel, admin call and queue leader waits for its
+        // answer.
+        self.actor.force_send(Submit {
+            request,
+            command: Some(change.encode(request)),
+            answer: Some(outcome_tx),
+            is_topology: change.is_topology(),
+            shared: self.shared_key(&change),
+            user: self.user.clone(),
+        });
+        outcome_rx
+    }
+
+    /// The key under which other requesters can share `change`, if they can.
+    fn shared_key(&self, change: &Change) -> Option<Shared> {
+        match change {
             Change::DeclareStore { vhost, name, .. } => {
                 Some(Shared::Store(vhost.clone(), name.clone()))
             }
@@ -165,49 +187,37 @@ impl MetadataClient {
                 Some(Shared::Inbox(queue.vhost.clone(), queue.name.clone()))
             }
             _ => None,
-        };
-        // The mailbox bound can be ignored: each channel, admin call and queue leader waits for its
-        // answer.
-        self.actor.force_send(Submit {
-            request,
-            command,
-            answer: Some(answer),
-            is_topology: change.is_topology(),
-            shared,
-            user: self.user.clone(),
-        });
-        outcome
+        }
     }
 
-    /// Like [`MetadataClient::ask`] for what this node's view has already, without a log entry. A
-    /// request that finds its queue or binding there must not be answered before the request that
-    /// has made it.
+    /// Returns a receiver that gets an outcome once the routes in this node's view are in force on
+    /// all nodes. No log entry is written.
+    ///
+    /// This is for a request that finds its queue or binding in the view already. It must not be
+    /// answered before the request that has made the queue or binding.
     pub fn put_in_force(&self) -> oneshot::Receiver<Outcome> {
-        let (answer, outcome) = oneshot::channel();
-        let request = self.request();
-        let answer = Some(answer);
+        let (outcome_tx, outcome_rx) = oneshot::channel();
         // The mailbox bound can be ignored: each channel waits for its answer.
         self.actor.force_send(Submit {
-            request,
+            request: self.next_request(),
             command: None,
-            answer,
+            answer: Some(outcome_tx),
             is_topology: true,
             shared: None,
             user: None,
         });
-        outcome
+        outcome_rx
     }
 
     /// Submits a change without waiting for its outcome. For changes that are submitted again if
     /// they get lost.
     pub fn submit_later(&self, change: Change) {
-        let request = self.request();
-        let command = Some(change.encode(request));
+        let request = self.next_request();
         // The mailbox bound can be ignored: these changes follow from node and queue events, not
         // from client traffic.
         self.actor.force_send(Submit {
             request,
-            command,
+            command: Some(change.encode(request)),
             answer: None,
             is_topology: change.is_topology(),
             shared: None,

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use prometheus::{CounterVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, TextEncoder};
 use warren_cluster::metrics::{Times, register};
 
+/// The process's metrics, which are registered on first use.
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
 
 /// The metrics. Each has its help text where it is created.
@@ -39,13 +40,6 @@ pub struct Metrics {
 
 impl Metrics {
     fn new() -> Self {
-        let counter = |name, help| register(IntCounter::new(name, help));
-        let gauges =
-            |name, help, label| register(IntGaugeVec::new(Opts::new(name, help), &[label]));
-        let held_seconds = Opts::new(
-            "warren_held_seconds_total",
-            "Time for which connections were not read",
-        );
         Self {
             confirm: Times::new(
                 "warren_confirm_seconds",
@@ -72,7 +66,13 @@ impl Metrics {
                 "Connections that are not read",
                 "reason",
             ),
-            held_seconds: register(CounterVec::new(held_seconds, &["reason"])),
+            held_seconds: register(CounterVec::new(
+                Opts::new(
+                    "warren_held_seconds_total",
+                    "Time for which connections were not read",
+                ),
+                &["reason"],
+            )),
             resent_batches: counter(
                 "warren_resent_batches_total",
                 "Batches that reached a leader again while it was still storing them",
@@ -156,6 +156,16 @@ impl Metrics {
             )),
         }
     }
+}
+
+/// Registers a counter without labels.
+fn counter(name: &str, help: &str) -> IntCounter {
+    register(IntCounter::new(name, help))
+}
+
+/// Registers a family of gauges that differ in the value of one `label`.
+fn gauges(name: &str, help: &str, label: &str) -> IntGaugeVec {
+    register(IntGaugeVec::new(Opts::new(name, help), &[label]))
 }
 
 /// All of the process's `warren_*` metrics, in Prometheus' text format.

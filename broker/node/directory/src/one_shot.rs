@@ -5,12 +5,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::{interval, timeout};
+use warren_cluster::GroupId;
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::{BatchWriter, Command, Delivery, Events, SessionId};
 
-use crate::directory::{Directory, SessionEvent};
+use crate::directory::{Directory, Leader, SessionEvent};
 
 /// The interval at which the command is resent to the queue until a reply arrives.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
@@ -20,33 +22,36 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Why a queue has not replied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoReply {
+    /// The queue was deleted.
     Deleted,
-    /// Most of its replicas have crashed, and stay down.
+    /// Most of the queue's replicas have crashed, and stay down.
     Crashed,
-    /// It has no leader that reaches a majority, or this node stops.
+    /// The queue has no leader that reaches a majority, or this node stops.
     Unavailable,
 }
 
-/// Sends a command to the queue's leader on any node.
+/// Sends a command to the queue's leader on any node, and returns its reply.
 pub async fn ask_queue(
     directory: Arc<Directory>,
-    group: u64,
+    group: GroupId,
     command: &Command<'_>,
 ) -> Result<Reply, NoReply> {
     let (reply, _) = ask_for_message(directory, group, command).await?;
     Ok(reply)
 }
 
-/// Like [`ask_queue`], for a command whose reply may come with a message.
+/// Sends a command to the queue's leader on any node. Returns its reply, and the message that came
+/// with the reply, if one did.
 pub async fn ask_for_message(
     directory: Arc<Directory>,
-    group: u64,
+    group: GroupId,
     command: &Command<'_>,
 ) -> Result<(Reply, Option<Delivery>), NoReply> {
     let mut batch = BatchWriter::new(SessionId::SYSTEM, 1);
     batch.push(command);
     let has_reply = |events: &Events| events.replies.iter().any(|(_, reply)| reply.kind.is_some());
-    let events = ask(directory, group, vec![batch], has_reply, REPLY_TIMEOUT).await?;
+    let events = run_session(directory, group, vec![batch], has_reply, REPLY_TIMEOUT).await?;
+
     let reply = events
         .replies
         .into_iter()
@@ -59,59 +64,86 @@ pub async fn ask_for_message(
 /// whether the queue has accepted all.
 pub async fn apply(
     directory: Arc<Directory>,
-    group: u64,
+    group: GroupId,
     batches: Vec<BatchWriter>,
     timeout: Duration,
 ) -> Result<bool, NoReply> {
     let last_seq = batches.last().map_or(0, |batch| batch.next_seq() - 1);
     let is_applied =
         move |events: &Events| events.applied >= last_seq || !events.refused.is_empty();
-    let events = ask(directory, group, batches, is_applied, timeout).await?;
+    let events = run_session(directory, group, batches, is_applied, timeout).await?;
     Ok(events.refused.is_empty())
 }
 
-async fn ask(
+/// Opens a session, sends its `batches` to the queue, and ends the session again. Returns the first
+/// events of the queue that satisfy `is_answer` within `time_limit`.
+async fn run_session(
     directory: Arc<Directory>,
-    group: u64,
+    group: GroupId,
     batches: Vec<BatchWriter>,
     is_answer: impl Fn(&Events) -> bool + 'static,
-    within: Duration,
+    time_limit: Duration,
 ) -> Result<Events, NoReply> {
     // The task ends the session even if the caller has stopped waiting.
     let task = actix::spawn(async move {
         let (events_tx, mut events_rx) = mpsc::unbounded_channel();
         let session = directory.open_session(events_tx);
-        let mut leader = directory.watch(group, session);
-        let mut resend = interval(RESEND_INTERVAL);
-        let batches: Vec<_> = batches
+        let leader = directory.watch(group, session);
+        let batches: Vec<Bytes> = batches
             .into_iter()
             .map(|batch| batch.with_session(session).finish())
             .collect();
-        let answer = async {
-            loop {
-                tokio::select! {
-                    _ = resend.tick() => resend.reset(),
-                    event = events_rx.recv() => match event.ok_or(NoReply::Unavailable)? {
-                        SessionEvent::Events(events) if is_answer(&events) => return Ok(events),
-                        SessionEvent::Leader { leader: new, .. } => leader = new,
-                        SessionEvent::QueueGone { .. } => return Err(NoReply::Deleted),
-                        SessionEvent::QueueCrashed { .. } => return Err(NoReply::Crashed),
-                        SessionEvent::Close { .. } | SessionEvent::Shutdown => return Err(NoReply::Unavailable),
-                        // This session belongs to no user or vhost, and has no channels for direct
-                        // replies.
-                        _ => continue,
-                    },
-                }
-                // Ignore a failed send: the commands are resent every `RESEND_INTERVAL`.
-                let _ = batches
-                    .iter()
-                    .try_for_each(|batch| directory.send(group, &leader, batch.clone()));
-            }
-        };
-        let answer = timeout(within, answer).await;
+
+        let answer = send_until_answered(
+            &directory,
+            group,
+            leader,
+            &batches,
+            &mut events_rx,
+            is_answer,
+        );
+        let result = timeout(time_limit, answer).await;
+
         directory.end_session_in(group, session);
         directory.close_session(session);
-        answer.unwrap_or(Err(NoReply::Unavailable))
+        result.unwrap_or(Err(NoReply::Unavailable))
     });
     task.await.unwrap_or(Err(NoReply::Unavailable))
+}
+
+/// Sends `batches` to the queue's leader, and again at each [`RESEND_INTERVAL`] and each change of
+/// the leader, until the session gets events that satisfy `is_answer`.
+async fn send_until_answered(
+    directory: &Directory,
+    group: GroupId,
+    mut leader: Leader,
+    batches: &[Bytes],
+    events_rx: &mut mpsc::UnboundedReceiver<SessionEvent>,
+    is_answer: impl Fn(&Events) -> bool,
+) -> Result<Events, NoReply> {
+    let mut resend = interval(RESEND_INTERVAL);
+    loop {
+        tokio::select! {
+            _ = resend.tick() => resend.reset(),
+            event = events_rx.recv() => match event.ok_or(NoReply::Unavailable)? {
+                SessionEvent::Events(events) if is_answer(&events) => return Ok(events),
+                SessionEvent::Leader { leader: new_leader, .. } => leader = new_leader,
+                SessionEvent::QueueGone { .. } => return Err(NoReply::Deleted),
+                SessionEvent::QueueCrashed { .. } => return Err(NoReply::Crashed),
+                SessionEvent::Close { .. } | SessionEvent::Shutdown => {
+                    return Err(NoReply::Unavailable);
+                }
+                // This session belongs to no user or vhost, and has no channels for direct replies.
+                _ => continue,
+            },
+        }
+
+        for batch in batches {
+            let result = directory.send(group, &leader, batch.clone());
+            if result.is_err() {
+                // All batches are sent again after `RESEND_INTERVAL`.
+                break;
+            }
+        }
+    }
 }

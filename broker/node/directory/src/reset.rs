@@ -10,9 +10,9 @@
 //! If the process ends in between, the next start finds DATA_DIR/reset and deletes the rest.
 
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::Context as _;
+use parking_lot::Mutex;
 use warren_host::data_dir::{
     CLOCK, CLUSTER_SIZE, DAMAGE, DIRECTORY, FORMAT, JOINED, LOG, OUTDATED, REBUILD, RECOVERED,
     REPLACED, SET_ASIDE, remove, store_number,
@@ -40,7 +40,7 @@ pub fn mark(data_dir: &Path) -> anyhow::Result<()> {
     // Serializes writes of the marker: two threads may learn at the same time that the node has
     // left its cluster.
     static MARKING: Mutex<()> = Mutex::new(());
-    let _alone = MARKING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = MARKING.lock();
     let path = data_dir.join(MARK);
     if path.exists() {
         return Ok(());
@@ -55,6 +55,7 @@ pub fn finish(data_dir: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
     mark_blank(data_dir)?;
+    // The marker is deleted last, so that the next start completes an interrupted reset.
     for name in [
         LOG,
         CLUSTER_SIZE,

@@ -28,12 +28,12 @@ const DISK_FREE: &str = "WARREN_STAGE_DISK_FREE";
 
 /// Whether this process has served clients. Later errors are not reported as a failure of the
 /// operator's start command.
-static SETTLED: AtomicBool = AtomicBool::new(false);
+static HAS_SERVED: AtomicBool = AtomicBool::new(false);
 
 /// Records that the node serves clients, so that later errors do not count as a failed start
 /// command.
-pub fn settle() {
-    SETTLED.store(true, Ordering::Relaxed);
+pub fn mark_serving() {
+    HAS_SERVED.store(true, Ordering::Relaxed);
 }
 
 /// Whether the node is running, stopped, or leaving its cluster.
@@ -55,21 +55,22 @@ pub enum Stage {
 impl Stage {
     /// The stage of this process.
     pub fn of_process() -> Self {
-        let told = std::env::var(VARIABLE).ok();
-        told.and_then(|text| serde_json::from_str(&text).ok())
-            .unwrap_or_default()
+        let Ok(json) = std::env::var(VARIABLE) else {
+            return Self::default();
+        };
+        serde_json::from_str(&json).unwrap_or_default()
     }
 
     /// Whether the process has re-executed itself, as for `start_app`, and has not served clients
     /// since. An operator may then still be waiting for the command's result.
     pub fn is_awaited() -> bool {
-        std::env::var_os(VARIABLE).is_some() && !SETTLED.load(Ordering::Relaxed)
+        std::env::var_os(VARIABLE).is_some() && !HAS_SERVED.load(Ordering::Relaxed)
     }
 
     /// Restarts this process in the stage `self`. Returns only if that fails.
     pub fn enter(&self) -> io::Error {
         match serde_json::to_string(self) {
-            Ok(told) => this_process().env(VARIABLE, told).exec(),
+            Ok(json) => this_process().env(VARIABLE, json).exec(),
             Err(error) => error.into(),
         }
     }
@@ -84,23 +85,24 @@ impl Stage {
             // command waits for its result.
             process.env_remove(VARIABLE);
         }
-        process
-            .envs(free.map(|free| (DISK_FREE, free.to_string())))
-            .exec()
+        if let Some(free) = free {
+            process.env(DISK_FREE, free.to_string());
+        }
+        process.exec()
     }
 }
 
 /// The free disk space, in bytes, at which the process failed, if it restarted because of a full
 /// disk.
-pub fn failed_with() -> Option<u64> {
+pub fn free_bytes_at_failure() -> Option<u64> {
     std::env::var(DISK_FREE).ok()?.parse().ok()
 }
 
 /// The program that this process runs, with the same arguments.
 fn this_process() -> Command {
     let mut args = std::env::args_os();
-    let called = args.next().unwrap_or_else(|| OsString::from("warren"));
+    let invoked_as = args.next().unwrap_or_else(|| OsString::from("warren"));
     let mut command = Command::new(program());
-    command.arg0(called).args(args).env_remove(DISK_FREE);
+    command.arg0(invoked_as).args(args).env_remove(DISK_FREE);
     command
 }

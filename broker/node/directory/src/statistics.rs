@@ -15,22 +15,23 @@
 //! without a leader is covered by the node with its best replica, the *stand-in*.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use warren_machines::metadata::{Catalog, View};
 use warren_proto::record::SessionId;
 
 use self::clients::Clients;
 pub use self::clients::{LoginSource, ProtocolTotals};
 use self::history::TimeSeries;
-pub use self::history::{Clock, Reading, Span, Spans};
+pub use self::history::{Clock, InvalidSpan, Reading, Span, Spans};
 pub use self::items::{Item, Items};
 pub use self::metrics::*;
 use self::queues::Queues;
 pub use self::queues::{QueueChanges, QueueReport, Reporter, Turnover};
-pub use self::rows::{ExchangeMetrics, QueueMetrics, RowKind, Sums};
+pub use self::rows::{ExchangeMetrics, OpenChannel, QueueMetrics, RowKind, Sums};
 pub use self::session::{ChannelTally, RoutingOutcome, SIZES, SessionReport, SessionTally};
 use crate::alarms::Alarms;
 
@@ -53,22 +54,12 @@ pub struct Statistics {
     host: Mutex<TimeSeries<Host>>,
     /// The tick of the last sample; see [`Clock`].
     tick: AtomicU64,
+    /// The length of a tick.
     interval_ms: AtomicU64,
 }
 
 impl Statistics {
-    fn clients(&self) -> MutexGuard<'_, Clients> {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn queues(&self) -> MutexGuard<'_, Queues> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn host(&self) -> MutexGuard<'_, TimeSeries<Host>> {
-        self.host.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
+    /// The time of the last sample.
     fn clock(&self) -> Clock {
         Clock {
             tick: self.tick.load(Ordering::Relaxed),
@@ -76,33 +67,31 @@ impl Statistics {
         }
     }
 
-    /// Lists a protocol before it has had clients.
+    /// Makes the protocol with `label` appear in the statistics before it has had clients.
     pub fn add_protocol(&self, label: &'static str) {
-        self.clients().protocols.entry(label).or_default();
+        self.clients.lock().protocols.entry(label).or_default();
     }
 
     /// The label and the totals of each protocol that this node serves.
     pub fn protocols(&self) -> Vec<(&'static str, ProtocolTotals)> {
-        self.clients().protocols.clone().into_iter().collect()
+        self.clients.lock().protocols.clone().into_iter().collect()
     }
 
-    /// A client has connected from `address`.
+    /// Begins the statistics of a connection that a client has opened from `address`.
     pub fn connection_opened(&self, session: SessionId, address: IpAddr) {
-        self.clients()
-            .connections
-            .entry(session.id)
-            .or_default()
-            .address = address.to_string();
+        let mut clients = self.clients.lock();
+        let connection = clients.connections.entry(session.id).or_default();
+        connection.address = address.to_string();
     }
 
     /// Applies a connection's report.
     pub fn report(&self, session: SessionId, report: SessionReport) {
-        self.clients().report(session.id, report);
+        self.clients.lock().report(session.id, report);
     }
 
     /// Removes a closed connection. Call this after its final report.
     pub fn connection_closed(&self, session: SessionId) {
-        self.clients().close(session.id);
+        self.clients.lock().close(session.id);
     }
 
     /// Counts a login attempt on the HTTP API.
@@ -112,45 +101,54 @@ impl Statistics {
             address: address.to_string(),
             user: user.to_owned(),
         };
-        self.clients().count_logins(
-            source,
-            &Logins {
-                failed: (!succeeded).into(),
-                succeeded: succeeded.into(),
-            },
-        );
+        let mut logins = Logins::default();
+        if succeeded {
+            logins.succeeded = 1;
+        } else {
+            logins.failed = 1;
+        }
+        self.clients.lock().count_logins(source, &logins);
     }
 
     /// Resets the login counters.
     pub fn reset_login_counts(&self) {
-        self.clients().logins.clear();
+        self.clients.lock().logins.clear();
     }
 
     /// Adds a sample of the client, queue and host statistics to their histories.
     pub fn sample(&self, clock: Clock, host: Host, catalog: &Catalog) {
         let tick = clock.tick;
-        self.clients().sample(tick, catalog);
-        self.queues().sample(tick, catalog);
-        let mut track = self.host();
-        track.now = host;
-        track.sample(tick);
-        drop(track);
+        self.clients.lock().sample(tick, catalog);
+        self.queues.lock().sample(tick, catalog);
+
+        let mut host_series = self.host.lock();
+        host_series.now = host;
+        host_series.sample(tick);
+        drop(host_series);
+
         self.interval_ms.store(clock.interval_ms, Ordering::Relaxed);
         self.tick.store(tick, Ordering::Relaxed);
     }
 }
 
-/// Takes samples on this thread for as long as the node lives.
+/// Spawns a task on this thread that takes a sample at each `interval`, for as long as the node
+/// lives.
 pub fn start_sampling(
     statistics: Arc<Statistics>,
     alarms: Arc<Alarms>,
     view: View,
     interval: Duration,
 ) {
-    actix::spawn(watch(statistics, alarms, view, interval));
+    actix::spawn(sample_forever(statistics, alarms, view, interval));
 }
 
-async fn watch(statistics: Arc<Statistics>, alarms: Arc<Alarms>, view: View, interval: Duration) {
+/// Takes a sample whenever the wall clock reaches a multiple of `interval`.
+async fn sample_forever(
+    statistics: Arc<Statistics>,
+    alarms: Arc<Alarms>,
+    view: View,
+    interval: Duration,
+) {
     let interval_ms = interval.as_millis() as u64;
     loop {
         let now_ms = crate::clock::wall_ms();
@@ -160,12 +158,14 @@ async fn watch(statistics: Arc<Statistics>, alarms: Arc<Alarms>, view: View, int
         if clock == statistics.clock() {
             continue;
         }
+
         let (usage, _) = alarms.usage();
+        let (fd_used, _) = warren_host::resources::descriptors();
         let host = Host {
             mem_used: usage.memory.unwrap_or_default(),
             disk_free: usage.disk_free.unwrap_or_default(),
-            fd_used: warren_host::resources::descriptors().0,
-            sockets_used: statistics.clients().connections.len() as u64,
+            fd_used,
+            sockets_used: statistics.clients.lock().connections.len() as u64,
             proc_used: warren_host::resources::load().threads,
         };
         statistics.sample(clock, host, &view.catalog());

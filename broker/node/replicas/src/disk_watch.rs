@@ -5,8 +5,9 @@
 //! disk can block others.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use warren_cluster::NodeId;
 use warren_cluster::disk_health::{Cluster, DiskHealth, Sample, Sickness};
 use warren_cluster::log::writer::{Request, Submit};
@@ -24,7 +25,7 @@ pub struct DiskWatch {
 }
 
 impl DiskWatch {
-    /// Begins with no sick node. The probes go to `writer`.
+    /// Creates a watch that knows of no sick node. It submits its probes of the disk to `writer`.
     pub fn new(directory: Arc<Directory>, view: View, writer: Arc<dyn Submit>) -> Self {
         Self {
             health: Mutex::new(DiskHealth::new(directory.node())),
@@ -36,25 +37,24 @@ impl DiskWatch {
 
     /// Records a peer's report. The next tick publishes its verdict.
     pub fn receive(&self, from: NodeId, report: DiskReport) {
-        self.health().receive(from, report);
+        self.health.lock().receive(from, report);
     }
 
-    /// Must be called every [`TICK_MS`](warren_cluster::disk_health::TICK_MS), with the writes
-    /// since the last call.
+    /// Judges the disks, probes this node's disk and reports to the peers as needed, and publishes
+    /// the sick nodes. Must be called every [`TICK_MS`](warren_cluster::disk_health::TICK_MS), with
+    /// a `sample` of the writes since the last call.
     pub fn tick(&self, sample: Sample) {
         let mut reachable = self.directory.reachable();
         reachable.retain(|node| *node != self.directory.node());
         // The catalog of a node that is still joining may not list all nodes.
         let size = self.view.catalog().nodes().count().max(reachable.len() + 1);
 
-        let mut health = self.health();
-        let actions = health.tick(
-            sample,
-            Cluster {
-                size,
-                reachable: &reachable,
-            },
-        );
+        let cluster = Cluster {
+            size,
+            reachable: &reachable,
+        };
+        let mut health = self.health.lock();
+        let actions = health.tick(sample, cluster);
         let sick = health.sick_nodes();
         drop(health);
 
@@ -78,10 +78,7 @@ impl DiskWatch {
         self.log_changes(&before, &sick);
     }
 
-    fn health(&self) -> MutexGuard<'_, DiskHealth> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
+    /// Logs each disk that has become sick, and each disk of a reachable node that is well again.
     fn log_changes(&self, before: &BTreeMap<NodeId, Sickness>, now: &BTreeMap<NodeId, Sickness>) {
         for (node, sickness) in now {
             if !before.contains_key(node) {

@@ -22,7 +22,8 @@ use warren_directory::directory::{Directory, Inbound};
 use warren_directory::mailbox::MailboxRef;
 use warren_directory::{clock, fatal};
 use warren_proto::node::{
-    AdminForward, AdminRows, ClockReading, NoReplica, NodeMessage, node_message::Kind,
+    AdminForward, AdminRows, ClockReading, NoReplica, NodeMessage, ReplicaCrashed, SessionCheck,
+    SessionGone, node_message::Kind,
 };
 use warren_proto::record::{Command, SessionId, system};
 use warren_proto::{METADATA_GROUP, queue, record};
@@ -37,6 +38,7 @@ pub struct NodeInbox {
     /// The mailbox of the actor that runs the metadata replica and manages this node's queue
     /// replicas.
     pub metadata: MailboxRef<PeerEvent>,
+    /// The mailbox of the sweep, which compares dormant replicas with those of the peers.
     pub sweep: MailboxRef<SweepEvent>,
     /// Handles admin requests that other nodes forward, and their replies.
     pub admin: Arc<dyn Forwarded>,
@@ -56,47 +58,36 @@ pub trait Forwarded: Send + Sync {
 }
 
 impl NodeInbox {
-    fn node_message(&self, from: NodeId, kind: Kind) {
+    /// Dispatches a message that the node `from` has sent to this node as a whole.
+    fn on_node_message(&self, from: NodeId, kind: Kind) {
+        let directory = &self.directory;
         match kind {
-            Kind::LeaderAnnouncement(is) => {
-                let leader = (is.leader != 0).then_some(is.leader);
-                self.directory
-                    .leader_is(is.group, (is.recovery_epoch, is.term), leader);
+            Kind::LeaderAnnouncement(announcement) => {
+                let leader = (announcement.leader != 0).then_some(announcement.leader);
+                let leader_epoch = (announcement.recovery_epoch, announcement.term);
+                directory.leader_is(announcement.group, leader_epoch, leader);
             }
-            Kind::NoReplica(none) => self.directory.no_replica(from, none.group),
-            Kind::ReplicaQuery(query) => self
-                .directory
-                .deliver(query.group, Inbound::ReplicaQuery(from)),
-            Kind::ReplicaStatus(is) => {
+            Kind::NoReplica(report) => directory.no_replica(from, report.group),
+            Kind::ReplicaQuery(query) => {
+                directory.deliver(query.group, Inbound::ReplicaQuery(from));
+            }
+            Kind::ReplicaStatus(status) => {
                 let message = Inbound::ReplicaStatus {
                     node: from,
-                    placement_epoch: is.placement_epoch,
+                    placement_epoch: status.placement_epoch,
                 };
-                self.directory.deliver(is.group, message);
+                directory.deliver(status.group, message);
             }
-            Kind::ReplicaCrashed(crashed) => {
-                // The Raft group treats a crashed replica as a peer that is down, and a restarted
-                // one as up again.
-                let event = match crashed.is_over {
-                    true => Event::PeerUp(from),
-                    false => Event::PeerDown(from),
-                };
-                self.directory.deliver(crashed.group, Inbound::Group(event));
-                if !crashed.is_over {
-                    self.directory.replica_crashed(from, crashed.group);
-                }
-            }
+            Kind::ReplicaCrashed(report) => self.on_replica_crashed(from, report),
             Kind::LeaderQuery(query) => {
-                self.directory.deliver(
-                    query.group,
-                    Inbound::LeaderQuery {
-                        from,
-                        can_wait: query.can_wait,
-                    },
-                );
+                let message = Inbound::LeaderQuery {
+                    from,
+                    can_wait: query.can_wait,
+                };
+                directory.deliver(query.group, message);
             }
             Kind::Digests(digests) => {
-                let changes_seen = self.directory.running().changes().count;
+                let changes_seen = directory.running().changes().count;
                 // If the mailbox is full, one side or the other sends them again.
                 let _ = self.sweep.offer(SweepEvent::Digests {
                     from,
@@ -104,58 +95,28 @@ impl NodeInbox {
                     digests,
                 });
             }
-            Kind::SessionGone(gone) => {
-                // Only the node that a session is on may report that the session has ended.
-                if gone.node == from {
-                    let session = SessionId {
-                        node: gone.node,
-                        incarnation: gone.incarnation,
-                        id: gone.id,
-                    };
-                    let bytes = system(&Command::SessionDown(session));
-                    let own = self.directory.node();
-                    self.directory
-                        .deliver(gone.group, Inbound::batch(own, bytes));
-                }
-            }
-            Kind::SessionCheck(check) => {
-                for id in check.ids {
-                    let session = SessionId {
-                        node: self.directory.node(),
-                        incarnation: check.incarnation,
-                        id,
-                    };
-                    if !self.directory.has_session(session) {
-                        self.directory.session_gone(check.group, session, from);
-                        // Send the "session ended" notice again, and keep resending it until the
-                        // queue acknowledges it. Earlier notices may have reached only replicas
-                        // that a forced recovery has abandoned.
-                        self.directory.end_session_in(check.group, session);
-                    }
-                }
-            }
-            Kind::SessionEnded(ended) => {
+            Kind::SessionGone(report) => self.on_session_gone(from, report),
+            Kind::SessionCheck(check) => self.on_session_check(from, check),
+            Kind::SessionEnded(acknowledgement) => {
                 let session = SessionId {
-                    node: self.directory.node(),
-                    incarnation: ended.incarnation,
-                    id: ended.id,
+                    node: directory.node(),
+                    incarnation: acknowledgement.incarnation,
+                    id: acknowledgement.id,
                 };
-                self.directory.end_acknowledged(ended.group, session);
+                directory.end_acknowledged(acknowledgement.group, session);
             }
-            Kind::DirectReply(reply) => self.directory.reply_arrived(&reply),
-            Kind::DirectReplyQuery(query) => self.directory.reply_asked(from, query),
-            Kind::DirectReplyStatus(answer) => self.directory.on_direct_reply_status(answer),
+            Kind::DirectReply(reply) => directory.on_direct_reply(&reply),
+            Kind::DirectReplyQuery(query) => directory.on_direct_reply_query(from, query),
+            Kind::DirectReplyStatus(answer) => directory.on_direct_reply_status(answer),
             Kind::Barrier(barrier) => self.send_peer_event(PeerEvent::BarrierAsked(from, barrier)),
             Kind::BarrierPassed(passed) => {
-                self.send_peer_event(PeerEvent::BarrierPassed(from, passed))
+                self.send_peer_event(PeerEvent::BarrierPassed(from, passed));
             }
             Kind::LeaseRequest(request) => {
-                self.send_peer_event(PeerEvent::LeaseAsked(from, request))
+                self.send_peer_event(PeerEvent::LeaseAsked(from, request));
             }
             Kind::LeaseGrant(grant) => self.send_peer_event(PeerEvent::LeaseGranted(from, grant)),
-            Kind::Alarms(alarms) => {
-                self.alarms.report(from, alarms);
-            }
+            Kind::Alarms(alarms) => self.alarms.report(from, alarms),
             Kind::ClockQuery(query) => {
                 let opinion = Some(clock::OFFSET.opinion());
                 let answer = ClockReading {
@@ -163,26 +124,70 @@ impl NodeInbox {
                     time_ms: clock::own_ms(),
                     opinion,
                 };
-                self.directory.tell(from, Kind::ClockReading(answer));
+                directory.tell(from, Kind::ClockReading(answer));
             }
-            Kind::ClockReading(answer) => {
-                let now_ms = clock::own_ms();
-                if let Some(off_ms) = clock::offset_ms(answer.asked_ms, answer.time_ms, now_ms) {
-                    self.directory.compare_clock(
-                        from,
-                        off_ms,
-                        answer.opinion.unwrap_or_default(),
-                        now_ms,
-                    );
-                }
-            }
+            Kind::ClockReading(reading) => self.on_clock_reading(from, reading),
             Kind::DiskReport(report) => self.disk_watch.receive(from, report),
-            Kind::AdminForward(forward) => {
-                self.admin.asked(from, forward);
+            Kind::AdminForward(forward) => self.admin.asked(from, forward),
+            Kind::AdminRows(rows) => self.admin.answered(from, rows),
+        }
+    }
+
+    /// Handles the report that a replica on the node `from` has crashed, or has restarted after a
+    /// crash. The Raft group treats that like a peer that goes down, or comes up again.
+    fn on_replica_crashed(&self, from: NodeId, report: ReplicaCrashed) {
+        if report.is_over {
+            self.directory
+                .deliver(report.group, Inbound::Group(Event::PeerUp(from)));
+        } else {
+            self.directory
+                .deliver(report.group, Inbound::Group(Event::PeerDown(from)));
+            self.directory.replica_crashed(from, report.group);
+        }
+    }
+
+    /// Tells a queue on this node that a session of the node `from` no longer exists.
+    fn on_session_gone(&self, from: NodeId, report: SessionGone) {
+        // Only the node that a session is on may report that the session has ended.
+        if report.node != from {
+            return;
+        }
+        let session = SessionId {
+            node: report.node,
+            incarnation: report.incarnation,
+            id: report.id,
+        };
+        let command = system(&Command::SessionDown(session));
+        let batch = Inbound::batch(self.directory.node(), command);
+        self.directory.deliver(report.group, batch);
+    }
+
+    /// Answers a queue's leader on the node `from`, which asks whether sessions of this node still
+    /// exist. Only those that have ended are reported.
+    fn on_session_check(&self, from: NodeId, check: SessionCheck) {
+        for id in check.ids {
+            let session = SessionId {
+                node: self.directory.node(),
+                incarnation: check.incarnation,
+                id,
+            };
+            if !self.directory.has_session(session) {
+                self.directory.session_gone(check.group, session, from);
+                // Send the "session ended" notice again, and keep resending it until the queue
+                // acknowledges it. Earlier notices may have reached only replicas that a forced
+                // recovery has abandoned.
+                self.directory.end_session_in(check.group, session);
             }
-            Kind::AdminRows(rows) => {
-                self.admin.answered(from, rows);
-            }
+        }
+    }
+
+    /// Compares this node's clock with that of the node `from`, unless its answer took too long.
+    fn on_clock_reading(&self, from: NodeId, reading: ClockReading) {
+        let now_ms = clock::own_ms();
+        if let Some(offset_ms) = clock::offset_ms(reading.asked_ms, reading.time_ms, now_ms) {
+            let opinion = reading.opinion.unwrap_or_default();
+            self.directory
+                .compare_clock(from, offset_ms, opinion, now_ms);
         }
     }
 
@@ -193,8 +198,11 @@ impl NodeInbox {
         self.metadata.force_send(event);
     }
 
-    fn session_events(&self, from: NodeId, session: u64, mut payload: Bytes) {
-        if payload.len() < 8 {
+    /// Delivers a queue's events to the local session with the number `id`, or tells the node
+    /// `from` that the session is gone. `payload` is the session's incarnation, followed by the
+    /// events.
+    fn on_session_events(&self, from: NodeId, id: u64, mut payload: Bytes) {
+        if payload.len() < size_of::<u64>() {
             tracing::warn!(
                 from = self.directory.name_of(from),
                 "a node sent malformed events"
@@ -202,43 +210,54 @@ impl NodeInbox {
             return;
         }
         let incarnation = payload.get_u64_le();
-        match record::Events::decode(&payload) {
-            Ok(events) => {
-                let group = events.group;
-                let known = incarnation == self.directory.incarnation();
-                if !known || !self.directory.session_events(session, events) {
-                    let session = SessionId {
-                        node: self.directory.node(),
-                        incarnation,
-                        id: session,
-                    };
-                    self.directory.session_gone(group, session, from);
-                }
-            }
+        let events = match record::Events::decode(&payload) {
+            Ok(events) => events,
             Err(error) => {
-                tracing::warn!(from = self.directory.name_of(from), %error, "a node sent malformed events")
+                tracing::warn!(
+                    from = self.directory.name_of(from),
+                    %error,
+                    "a node sent malformed events"
+                );
+                return;
+            }
+        };
+
+        let group = events.group;
+        if incarnation == self.directory.incarnation() {
+            let session_exists = self.directory.session_events(id, events);
+            if session_exists {
+                return;
             }
         }
+        let session = SessionId {
+            node: self.directory.node(),
+            incarnation,
+            id,
+        };
+        self.directory.session_gone(group, session, from);
     }
 }
 
-/// Finds the broadcasts in a batch or an append for a queue: see
-/// [`warren_cluster::transport::SharedParts`].
+/// The byte ranges of the broadcasts in an envelope with a batch or a Raft append for a queue. A
+/// peer link can send the copies of such [parts](warren_cluster::transport::SharedParts) only once.
 pub fn broadcasts(envelope: &Envelope) -> Vec<Range<usize>> {
-    let within = |Range { start, end }: Range<usize>| {
-        let parts = record::parts(&envelope.payload[start..end]).into_iter();
-        parts.filter_map(move |part| {
-            part.id
-                .map(|_| start + part.range.start..start + part.range.end)
-        })
-    };
+    let payload = &envelope.payload;
     match envelope.port {
-        Port::QUEUE => within(0..envelope.payload.len()).collect(),
-        Port::RAFT if envelope.to != METADATA_GROUP => {
-            proposals(&envelope.payload).flat_map(within).collect()
-        }
+        Port::QUEUE => broadcasts_in_batch(payload, 0..payload.len()).collect(),
+        Port::RAFT if envelope.to != METADATA_GROUP => proposals(payload)
+            .flat_map(|batch| broadcasts_in_batch(payload, batch))
+            .collect(),
         _ => Vec::new(),
     }
+}
+
+/// The byte ranges of the broadcasts in `payload[batch]`, counted from the start of `payload`.
+fn broadcasts_in_batch(payload: &[u8], batch: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+    let offset = batch.start;
+    record::parts(&payload[batch])
+        .into_iter()
+        .filter(|part| part.id.is_some())
+        .map(move |part| offset + part.range.start..offset + part.range.end)
 }
 
 impl Inbox for NodeInbox {
@@ -254,22 +273,30 @@ impl Inbox for NodeInbox {
                     .tell(from, Kind::NoReplica(NoReplica { group: to }));
             }
             Port::QUEUE | Port::METADATA => {
-                self.directory.deliver(to, Inbound::batch(from, payload))
+                self.directory.deliver(to, Inbound::batch(from, payload));
             }
-            Port::SESSION => self.session_events(from, to, payload),
+            Port::SESSION => self.on_session_events(from, to, payload),
             Port::RESYNC => match queue::Resync::decode(payload) {
                 Ok(request) => self.directory.deliver(to, Inbound::Resync(request)),
                 Err(error) => {
-                    tracing::warn!(from = self.directory.name_of(from), %error, "a node sent a malformed resync request")
+                    tracing::warn!(
+                        from = self.directory.name_of(from),
+                        %error,
+                        "a node sent a malformed resync request"
+                    );
                 }
             },
             Port::NODE => match NodeMessage::decode(payload) {
-                Ok(NodeMessage { kind: Some(kind) }) => self.node_message(from, kind),
+                Ok(NodeMessage { kind: Some(kind) }) => self.on_node_message(from, kind),
                 Ok(NodeMessage { kind: None }) => {
-                    tracing::debug!(from, "a node message of a newer version")
+                    tracing::debug!(from, "a node message of a newer version");
                 }
                 Err(error) => {
-                    tracing::warn!(from = self.directory.name_of(from), %error, "a node sent a malformed message")
+                    tracing::warn!(
+                        from = self.directory.name_of(from),
+                        %error,
+                        "a node sent a malformed message"
+                    );
                 }
             },
             Port(other) => {
@@ -277,21 +304,24 @@ impl Inbox for NodeInbox {
                     from = self.directory.name_of(from),
                     port = other,
                     "an envelope for an unknown port"
-                )
+                );
             }
         }
     }
 
     fn peer_changed(&self, node: NodeId, state: PeerState) {
-        let up = matches!(state, PeerState::Up { .. });
-        let replaced = self.directory.peer_is(node, state);
-        if replaced.is_some() || matches!(state, PeerState::Dead { .. }) {
+        let ended_incarnation = self.directory.update_peer_state(node, state);
+        if ended_incarnation.is_some() || matches!(state, PeerState::Dead { .. }) {
             self.alarms.forget(node);
         }
+
         let running = self.directory.running();
-        let event = if up { Event::PeerUp } else { Event::PeerDown };
-        running.tell_change(Some(node), || Inbound::Group(event(node)));
-        if let Some(incarnation) = replaced {
+        if matches!(state, PeerState::Up { .. }) {
+            running.tell_peer_change(node, || Inbound::Group(Event::PeerUp(node)));
+        } else {
+            running.tell_peer_change(node, || Inbound::Group(Event::PeerDown(node)));
+        }
+        if let Some(incarnation) = ended_incarnation {
             running.tell(|| Inbound::IncarnationEnded { node, incarnation });
         }
         self.send_peer_event(PeerEvent::Peer { node, state });
@@ -300,7 +330,7 @@ impl Inbox for NodeInbox {
     fn peer_link_reset(&self, node: NodeId) {
         self.directory
             .running()
-            .tell_change(Some(node), || Inbound::PeerLinkReset(node));
+            .tell_peer_change(node, || Inbound::PeerLinkReset(node));
         self.directory.peer_link_reset(node);
     }
 
@@ -340,18 +370,20 @@ impl Inbox for NodeInbox {
         // The mailbox bound can be ignored: at most one snapshot of a group is received at a time,
         // and it has to wait for the disk between two events.
         self.stager.begin(from, offer, move |event| {
-            replica.force_send(Inbound::Group(event))
+            replica.force_send(Inbound::Group(event));
         })
     }
 }
 
 /// Forwards the completions of log writes and snapshot transfers to the groups' mailboxes.
-pub struct Reports(Arc<Directory>);
+pub struct Reports {
+    directory: Arc<Directory>,
+}
 
 impl Reports {
     /// Forwards to the mailboxes that are registered in `directory`.
     pub fn new(directory: Arc<Directory>) -> Self {
-        Self(directory)
+        Self { directory }
     }
 }
 
@@ -359,7 +391,7 @@ impl Persisted for Reports {
     fn persisted(&self, group: GroupId, number: u64) {
         // The mailbox bound can be ignored: one message per write in flight. Dropping one would
         // stall the group.
-        self.0
+        self.directory
             .deliver_always(group, Inbound::Group(Event::Persisted(number)));
     }
 }
@@ -367,7 +399,8 @@ impl Persisted for Reports {
 impl Fetched for Reports {
     fn fetched(&self, group: GroupId) {
         // The mailbox bound can be ignored: a replica has one read at a time.
-        self.0.deliver_always(group, Inbound::Group(Event::Fetched));
+        self.directory
+            .deliver_always(group, Inbound::Group(Event::Fetched));
     }
 }
 
@@ -375,6 +408,6 @@ impl Events for Reports {
     fn report(&self, group: GroupId, event: Event) {
         // The mailbox bound can be ignored: at most two messages per snapshot that the group began
         // to send.
-        self.0.deliver_always(group, Inbound::Group(event));
+        self.directory.deliver_always(group, Inbound::Group(event));
     }
 }

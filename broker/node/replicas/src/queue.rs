@@ -1,7 +1,7 @@
 //! The two shells of a queue's state machine: a replica of a Raft group, and a transient queue
 //! without a log.
 
-use warren_directory::fairness::Turn;
+use warren_directory::fairness::ActorTurn;
 use warren_machines::base as machine;
 use warren_machines::metadata::Queue;
 use warren_machines::metadata::arguments::Arguments;
@@ -63,11 +63,11 @@ pub fn declared(queue: &Queue) -> machine::Config {
 /// A protocol's store or inbox can get a message from each device at once. If its mailbox dropped
 /// them, and Raft's messages with them, the devices' repeats would keep it full. With a common turn
 /// it would fall behind its thread's connections.
-fn allowance(queue: &Queue) -> (usize, Turn) {
+fn allowance(queue: &Queue) -> (usize, ActorTurn) {
     if kinds::is_of_protocol(queue) {
-        (1 << 18, Turn::longer_by(25))
+        (1 << 18, ActorTurn::longer_by(25))
     } else {
-        (1_024, Turn::default())
+        (1_024, ActorTurn::default())
     }
 }
 

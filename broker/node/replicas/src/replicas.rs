@@ -54,12 +54,13 @@ mod tests;
 /// The state of a group on this node. A group that is gone has no state.
 #[derive(Clone, Debug)]
 pub enum State {
-    /// The store has no such replica, and the metadata may be outdated. An earlier incarnation may
-    /// have deleted it with its queue. If it began anew, it would help a replica that has missed
-    /// the deletion to a majority.
+    /// The replica waits to start until this incarnation has joined its cluster, because the store
+    /// has no such replica and the metadata may be outdated. An earlier incarnation may have
+    /// deleted it with its queue. If it began anew, it would help a replica that has missed the
+    /// deletion to a majority.
     ///
-    /// So a founder has also had no replica before it first joins, and none has to assume that it
-    /// has lost a log.
+    /// It follows that a founder of the cluster has had no replica before it first joins, so none
+    /// of its replicas has to assume that it has lost a log.
     Waiting(Arc<Queue>),
     /// The replica was started. It may be dormant.
     Running {
@@ -190,7 +191,7 @@ pub enum Effect {
     Configure(Arc<Queue>),
     /// The actor ends and deletes the replica's data. [`Event::Retired`] must follow.
     Retire(GroupId),
-    /// Like [`Effect::Retire`], for a stored replica that has no actor.
+    /// Delete the data of a removed replica that has no actor. [`Event::Retired`] must follow.
     RetireStored(GroupId),
     /// The queue was deleted: tell its sessions, and have its actor, if there is one, delete all
     /// data.
@@ -231,64 +232,62 @@ impl Replicas {
     /// Handles an event and appends its effects to `out`.
     pub fn handle(&mut self, event: Event, out: &mut Vec<Effect>) {
         match event {
-            Event::Placed { queue, stored } => self.placed(queue, stored, out),
-            Event::Configured(queue) => match self.groups.get_mut(&queue.group) {
-                Some(State::Running { .. }) => out.push(Effect::Configure(queue)),
-                Some(
-                    State::Waiting(next)
-                    | State::Retiring {
-                        next: Next::Start(next),
-                    },
-                ) => *next = queue,
-                Some(State::Retiring { .. } | State::Deleting) | None => {}
-            },
-            Event::Deleted(group) => self.deleted(group, out),
+            Event::Placed { queue, stored } => self.on_placed(queue, stored, out),
+            Event::Configured(queue) => self.on_configured(queue, out),
+            Event::Deleted(group) => self.on_deleted(group, out),
             Event::Joined {
                 leftovers,
                 has_skipped_entries,
-            } => self.joined(leftovers, has_skipped_entries, out),
-            Event::Retired(group) => {
-                if let Some(State::Retiring { next }) = self.groups.remove(&group) {
-                    match next {
-                        Next::Nothing => {}
-                        Next::Start(queue) => self.start(queue, None, out),
-                        Next::Delete => out.push(Effect::DeleteStored(group)),
-                    }
-                }
-            }
+            } => self.on_joined(leftovers, has_skipped_entries, out),
+            Event::Retired(group) => self.on_retired(group, out),
         }
     }
 
-    fn placed(&mut self, queue: Arc<Queue>, stored: Option<Stored>, out: &mut Vec<Effect>) {
-        let group = queue.group;
-        let is_here = match &queue.placement {
-            Placement::Replicated { replicas, .. } => {
-                replicas.contains(&self.node_incarnation.node) && !queue.is_lost()
-            }
-            Placement::Transient { home } => *home == self.node_incarnation,
-        };
+    /// Starts, keeps or retires this node's replica of `queue`, according to its placement.
+    /// `stored` describes the replica in the store, if there is one.
+    fn on_placed(&mut self, queue: Arc<Queue>, stored: Option<Stored>, out: &mut Vec<Effect>) {
         let is_abandoned = self.is_abandoned(&queue, stored);
         if is_abandoned {
             out.push(Effect::AnnounceAbandoned(queue.clone()));
         }
+        if !self.is_placed_here(&queue) {
+            self.on_placed_elsewhere(&queue, out);
+            return;
+        }
+
+        let group = queue.group;
         match self.groups.get_mut(&group) {
             // A later placement must not revive an abandoned replica, so a new one replaces it.
-            None if is_here && is_abandoned => {
+            None if is_abandoned => {
                 let next = Next::Start(queue);
                 self.groups.insert(group, State::Retiring { next });
                 out.push(Effect::RetireStored(group));
             }
-            None if is_here => self.start(queue, stored, out),
-            None => {}
-            Some(State::Waiting(next)) if is_here => *next = queue,
-            Some(State::Waiting(_)) => drop(self.groups.remove(&group)),
-            Some(state @ State::Running { .. }) if is_here && is_abandoned => {
+            None => self.start(queue, stored, out),
+            Some(State::Waiting(waiting_queue)) => *waiting_queue = queue,
+            Some(state @ State::Running { .. }) if is_abandoned => {
                 let next = Next::Start(queue);
                 *state = State::Retiring { next };
                 out.push(Effect::Retire(group));
             }
-            Some(State::Running { .. }) if is_here => {
-                out.extend((!queue.is_transient()).then(|| Effect::Place(queue)));
+            Some(State::Running { .. }) => {
+                if !queue.is_transient() {
+                    out.push(Effect::Place(queue));
+                }
+            }
+            Some(State::Retiring { next }) => *next = Next::Start(queue),
+            // Group ids are never reused, so a placement of a deleted queue can be ignored.
+            Some(State::Deleting) => {}
+        }
+    }
+
+    /// Retires this node's replica of `queue`, or cancels its start, because the queue's placement
+    /// does not include this node.
+    fn on_placed_elsewhere(&mut self, queue: &Queue, out: &mut Vec<Effect>) {
+        let group = queue.group;
+        match self.groups.get_mut(&group) {
+            Some(State::Waiting(_)) => {
+                self.groups.remove(&group);
             }
             // A replayed placement removed the replica, but a later one, not applied yet, added it
             // again.
@@ -299,28 +298,61 @@ impl Replicas {
                 *state = State::Retiring { next };
                 out.push(Effect::Retire(group));
             }
-            Some(State::Retiring { next }) => {
-                *next = match is_here {
-                    true => Next::Start(queue),
-                    false => Next::Nothing,
-                };
+            Some(State::Retiring { next }) => *next = Next::Nothing,
+            Some(State::Deleting) | None => {}
+        }
+    }
+
+    /// Passes a queue's new settings to its running replica, or keeps them for one that has yet to
+    /// start.
+    fn on_configured(&mut self, queue: Arc<Queue>, out: &mut Vec<Effect>) {
+        match self.groups.get_mut(&queue.group) {
+            Some(State::Running { .. }) => out.push(Effect::Configure(queue)),
+            Some(State::Waiting(waiting_queue)) => *waiting_queue = queue,
+            Some(State::Retiring {
+                next: Next::Start(next_queue),
+            }) => *next_queue = queue,
+            Some(State::Retiring { .. } | State::Deleting) | None => {}
+        }
+    }
+
+    /// Does what had to wait until the data of the group's removed replica were deleted.
+    fn on_retired(&mut self, group: GroupId, out: &mut Vec<Effect>) {
+        let Some(State::Retiring { next }) = self.groups.remove(&group) else {
+            return;
+        };
+        match next {
+            Next::Nothing => {}
+            Next::Start(queue) => self.start(queue, None, out),
+            Next::Delete => out.push(Effect::DeleteStored(group)),
+        }
+    }
+
+    /// Whether this node should have a replica of `queue`. A transient queue belongs to one
+    /// incarnation.
+    fn is_placed_here(&self, queue: &Queue) -> bool {
+        match &queue.placement {
+            Placement::Replicated { replicas, .. } => {
+                replicas.contains(&self.node_incarnation.node) && !queue.is_lost()
             }
-            // Group ids are never reused, so a placement of a deleted queue can be ignored.
-            Some(State::Deleting) => {}
+            Placement::Transient { home } => *home == self.node_incarnation,
         }
     }
 
     /// Whether a forced recovery abandoned the replica that is stored here.
     fn is_abandoned(&self, queue: &Queue, stored: Option<Stored>) -> bool {
-        let survived =
+        let has_survived =
             queue.recovery_epoch() == 0 || queue.founders().contains(&self.node_incarnation.node);
-        !survived && stored.is_some_and(|stored| stored.recovery_epoch < queue.recovery_epoch())
+        !has_survived && stored.is_some_and(|stored| stored.recovery_epoch < queue.recovery_epoch())
     }
 
+    /// Starts this node's replica of `queue`. One that is not in the store waits instead, until
+    /// this incarnation has joined its cluster.
     fn start(&mut self, queue: Arc<Queue>, stored: Option<Stored>, out: &mut Vec<Effect>) {
         if stored.is_none() && !self.has_joined {
             tracing::debug!("a new replica waits until this node has joined");
-            return drop(self.groups.insert(queue.group, State::Waiting(queue)));
+            self.groups.insert(queue.group, State::Waiting(queue));
+            return;
         }
         // The stored replica may stem from a later placement than the one that is being replayed.
         let placement_epoch =
@@ -335,7 +367,9 @@ impl Replicas {
         out.push(Effect::Start(queue));
     }
 
-    fn deleted(&mut self, group: GroupId, out: &mut Vec<Effect>) {
+    /// Deletes all that this node has of a deleted queue. If its replica is being retired, the
+    /// stored remainder is deleted after that.
+    fn on_deleted(&mut self, group: GroupId, out: &mut Vec<Effect>) {
         out.push(Effect::Delete(group));
         match self.groups.remove(&group) {
             Some(State::Running { .. } | State::Deleting) => {
@@ -356,7 +390,9 @@ impl Replicas {
         }
     }
 
-    fn joined(
+    /// Cleans up what earlier incarnations have left in the store, and starts the waiting replicas,
+    /// now that the metadata are up to date.
+    fn on_joined(
         &mut self,
         leftovers: Vec<Leftover>,
         has_skipped_entries: bool,
@@ -384,12 +420,13 @@ impl Replicas {
                 }
             }
         }
+
         for (group, state) in std::mem::take(&mut self.groups) {
             match state {
                 State::Waiting(queue) => self.start(queue, None, out),
                 State::Deleting => {}
                 State::Running { .. } | State::Retiring { .. } => {
-                    drop(self.groups.insert(group, state))
+                    self.groups.insert(group, state);
                 }
             }
         }

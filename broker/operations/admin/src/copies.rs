@@ -59,13 +59,16 @@ impl Admin {
                 .find(|replica| replica.node == node)
                 .cloned()
         };
-        let copies = copies::find(&catalog, asking, replica).map_err(refusal)?;
+        let copies =
+            copies::find(&catalog, asking, replica).map_err(|error| refusal(error.to_string()))?;
         let answers = self.ask_all(Question::Verify { id }).await;
         let verdict = |node| {
             serde_json::from_str(answers.iter().find(|answer| answer.0 == node)?.1.first()?).ok()
         };
         Ok(
-            match copies::are_verified(&catalog, asking, verdict).map_err(refusal)? {
+            match copies::are_verified(&catalog, asking, verdict)
+                .map_err(|error| refusal(error.to_string()))?
+            {
                 true => [json(&())]
                     .into_iter()
                     .chain(copies.iter().map(json))

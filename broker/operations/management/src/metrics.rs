@@ -691,10 +691,14 @@ impl Scrape<'_> {
             (with_items || wanted.has_each(CHANNELS)).then(|| self.statistics.channels(with_items));
         let (mut channels, mut exchanges, mut queues, mut routes) =
             (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        for (session, number, vhost, gauges, items) in open.unwrap_or_default() {
-            let channel = ("channel", &*channel_pid(node, session, number.into()));
-            channels.push((labels(&[channel]), gauges));
-            for (exchange, queue, counted) in self.named(&vhost, &items.unwrap_or_default()) {
+        for row in open.unwrap_or_default() {
+            let vhost = row.vhost;
+            let channel = (
+                "channel",
+                &*channel_pid(node, row.session, row.number.into()),
+            );
+            channels.push((labels(&[channel]), row.gauges));
+            for (exchange, queue, counted) in self.named(&vhost, &row.items.unwrap_or_default()) {
                 match (exchange, queue) {
                     (Some(exchange), Some(queue)) => {
                         let pairs = [

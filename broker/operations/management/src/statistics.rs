@@ -53,7 +53,8 @@ pub(super) fn queue_totals(api: &Api, sums: &Sums, queues: usize) -> Map<String,
 
 /// The sample ranges requested in the query string.
 pub(super) fn spans(call: &Call) -> Result<Spans, Response> {
-    Spans::read(|name| call.query(name)).map_err(|name| {
+    Spans::read(|name| call.query(name)).map_err(|invalid| {
+        let name = invalid.prefix;
         let given = |what| call.query(&format!("{name}_{what}")).unwrap_or_default();
         let (age, incr) = (given("age"), given("incr"));
         let text = format!("Invalid range parameters: age {age}, incr {incr}");

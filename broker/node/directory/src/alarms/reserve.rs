@@ -18,19 +18,21 @@ use warren_host::resources::free_bytes;
 /// write out during recovery.
 const BYTES_MAX: u64 = 128 << 20;
 /// On small disks, the reserve is 1/16 of the file system.
-const PART: u64 = 16;
-/// A node does not start with less free space than this: twice the store's journal ring, for that
-/// and for the small files of a start. Only a node that runs can free what it has kept for others.
+const DISK_DIVISOR: u64 = 16;
+/// The least free space with which a node starts: twice the store's journal ring, for the ring and
+/// for the small files of a start. The limit is low because only a running node can free the log
+/// entries that it has kept for other replicas.
 const START_BYTES_MIN: u64 = 2 << 20;
-/// A snapshot leaves at least this much of the disk to the store: a blob file, and a memtable's
-/// flush.
+/// The least disk space that a received snapshot leaves to the store: enough for a blob file and a
+/// memtable's flush.
 const WORKING_BYTES_MIN: u64 = 16 << 20;
 /// After the node has failed on a full disk, its next start waits until the free space has grown by
 /// this many bytes, or has reached [`ENOUGH_BYTES`].
 const RETRY_BYTES: u64 = 16 << 20;
+/// The free space that is always enough to start again after a failure on a full disk.
 const ENOUGH_BYTES: u64 = 256 << 20;
 /// The interval for polling the free space.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file that reserves disk space and is deleted when the disk is almost full.
 #[derive(Debug)]
@@ -49,7 +51,7 @@ enum Step {
 }
 
 /// Whether to create or delete a reserve of size `bytes` when the disk has `free` bytes left.
-fn step(exists: bool, bytes: u64, free: u64) -> Option<Step> {
+fn next_step(exists: bool, bytes: u64, free: u64) -> Option<Step> {
     if exists {
         (free < bytes / 2).then_some(Step::Delete)
     } else {
@@ -62,7 +64,9 @@ impl Reserve {
     pub fn of(data_dir: &Path) -> Self {
         // An in-memory file system gets no reserve, because the file would use up memory.
         let bytes = match resources::disk_bytes(data_dir) {
-            Some(bytes) if !resources::is_in_memory(data_dir) => (bytes / PART).min(BYTES_MAX),
+            Some(bytes) if !resources::is_in_memory(data_dir) => {
+                (bytes / DISK_DIVISOR).min(BYTES_MAX)
+            }
             _ => 0,
         };
         Self {
@@ -78,8 +82,8 @@ impl Reserve {
         Some(free_bytes(&self.data_dir)?.saturating_sub(missing))
     }
 
-    /// What a snapshot may take, so that the store goes on working, and the reserve stays if it
-    /// exists.
+    /// The free bytes that a received snapshot may take. Enough is left for the store to go on
+    /// working, and for an existing reserve to stay.
     pub(super) fn usable_bytes(&self) -> Option<u64> {
         let working_bytes = (self.bytes / 2).max(WORKING_BYTES_MIN);
         Some(free_bytes(&self.data_dir)?.saturating_sub(working_bytes))
@@ -90,86 +94,100 @@ impl Reserve {
         let Some(free) = free_bytes(&self.data_dir) else {
             return;
         };
-        let Some(step) = step(self.file.exists(), self.bytes, free) else {
+        let Some(step) = next_step(self.file.exists(), self.bytes, free) else {
             return;
         };
+
         let file = self.file.clone();
         let bytes = self.bytes;
         // On a busy disk, creating or deleting the file can block for a while.
-        let done = tokio::task::spawn_blocking(move || match step {
-            Step::Delete => delete(&file),
-            Step::Make => make(&file, bytes),
+        let task = tokio::task::spawn_blocking(move || match step {
+            Step::Delete => fs::remove_file(&file),
+            Step::Make => create_reserve_file(&file, bytes),
         });
-        match done.await {
-            Ok(Ok(())) if step == Step::Delete => {
-                tracing::warn!(free, "the disk is almost full: its reserve is used now")
+        let Ok(result) = task.await else {
+            return;
+        };
+
+        match (step, result) {
+            (Step::Delete, Ok(())) => {
+                tracing::warn!(free, "the disk is almost full: its reserve is used now");
             }
-            Ok(Err(error)) if step == Step::Make => {
-                tracing::info!(%error, "the data directory cannot hold a reserve for the time when its disk is full");
+            (Step::Delete, Err(error)) => {
+                tracing::warn!(%error, "the reserve of a full disk cannot be deleted");
+            }
+            (Step::Make, Ok(())) => {}
+            (Step::Make, Err(error)) => {
+                tracing::info!(
+                    %error,
+                    "the data directory cannot hold a reserve for the time when its disk is full"
+                );
                 self.bytes = 0;
             }
-            Ok(Err(error)) => {
-                tracing::warn!(%error, "the reserve of a full disk cannot be deleted")
-            }
-            Ok(Ok(())) | Err(_) => {}
         }
     }
 
-    /// Waits until there is enough space for the node to start. `failed_with`: the free space when
-    /// the node last failed for lack of it.
-    pub async fn await_space(&self, failed_with: Option<u64>) {
-        let needed = failed_with.map_or(START_BYTES_MIN, |free| {
-            (free + RETRY_BYTES).min(ENOUGH_BYTES)
-        });
-        let mut is_waiting = false;
+    /// Waits until there is enough disk space for the node to start, and deletes the reserve if
+    /// space is short. `free_at_failure` is the free space, in bytes, at which the node last failed
+    /// for lack of it.
+    pub async fn await_space(&self, free_at_failure: Option<u64>) {
+        let needed = match free_at_failure {
+            Some(free) => (free + RETRY_BYTES).min(ENOUGH_BYTES),
+            None => START_BYTES_MIN,
+        };
+        let mut has_logged = false;
         loop {
             let Some(free) = free_bytes(&self.data_dir) else {
                 return;
             };
-            if free < needed.max(self.bytes / 2) && self.file.exists() && delete(&self.file).is_ok()
-            {
-                tracing::warn!(
-                    free,
-                    "the disk is almost full: the node starts with the reserve"
-                );
-                continue;
+            let is_short = free < needed.max(self.bytes / 2);
+            if is_short && self.file.exists() {
+                let deletion = fs::remove_file(&self.file);
+                if deletion.is_ok() {
+                    tracing::warn!(
+                        free,
+                        "the disk is almost full: the node starts with the reserve"
+                    );
+                    continue;
+                }
             }
             if free >= needed {
                 return;
             }
-            if !is_waiting {
-                is_waiting = true;
-                let data_dir = self.data_dir.display();
-                tracing::error!(%data_dir, free, needed, "the disk is full: the node starts when there is space");
+
+            if !has_logged {
+                has_logged = true;
+                tracing::error!(
+                    data_dir = %self.data_dir.display(),
+                    free,
+                    needed,
+                    "the disk is full: the node starts when there is space"
+                );
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-fn delete(file: &Path) -> io::Result<()> {
-    fs::remove_file(file)
-}
-
-fn make(path: &Path, bytes: u64) -> io::Result<()> {
+/// Creates the file at `path` and allocates `bytes` of disk space for it. Leaves no file behind if
+/// the allocation fails.
+fn create_reserve_file(path: &Path, bytes: u64) -> io::Result<()> {
     let file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .open(path)?;
-    match warren_host::files::allocate(&file, bytes) {
-        Ok(()) => Ok(()),
-        Err(error) => {
-            fs::remove_file(path)?;
-            // Another writer has used the free space meanwhile. This is no error: the next
-            // adjustment tries again to create the reserve.
-            if error.kind() == io::ErrorKind::StorageFull {
-                Ok(())
-            } else {
-                Err(error)
-            }
-        }
+    let Err(error) = warren_host::files::allocate(&file, bytes) else {
+        return Ok(());
+    };
+
+    fs::remove_file(path)?;
+    if error.kind() == io::ErrorKind::StorageFull {
+        // Another writer has used the free space meanwhile. This is no error: the next adjustment
+        // tries again to create the reserve.
+        return Ok(());
     }
+    Err(error)
 }
 
 #[cfg(test)]
@@ -190,9 +208,13 @@ mod tests {
             // Creating the reserve leaves enough free space not to trigger its deletion.
             (true, 128 * MIB, None),
         ] {
-            assert_eq!(step(exists, 128 * MIB, free), expected, "{exists} {free}");
+            assert_eq!(
+                next_step(exists, 128 * MIB, free),
+                expected,
+                "{exists} {free}"
+            );
         }
-        assert_eq!(step(false, 0, u64::MAX), None);
+        assert_eq!(next_step(false, 0, u64::MAX), None);
     }
 
     #[tokio::test]

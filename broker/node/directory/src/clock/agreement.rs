@@ -38,28 +38,33 @@ const READING_MS: u64 = 3 * QUERY_INTERVAL_MS;
 /// What a node knows about the time from before its start.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Memory {
-    /// The latest correction that it knew.
+    /// The latest correction that the node knew.
     pub correction: Correction,
-    /// Its clock had the agreed time, and then its wall clock was set forward.
+    /// The step by which the node's wall clock was set forward while the node had the agreed time.
     pub wall_clock_set: Option<Correction>,
 }
 
 /// One node's view of the clocks of its cluster. All offsets are relative to its own clock.
 #[derive(Debug)]
 pub(crate) struct Agreement {
-    own: NodeId,
-    /// Empty until they are known. Otherwise they include `own`.
+    this_node: NodeId,
+    /// The nodes whose clocks vote, including `this_node`. Empty until they are known.
     voters: BTreeSet<NodeId>,
+    /// The latest measurement of each peer's clock.
     readings: BTreeMap<NodeId, Reading>,
+    /// The offset of the agreed time; `None` until a majority has agreed on one.
     agreed_ms: Option<i64>,
     skewed: BTreeSet<NodeId>,
     correction: Correction,
-    /// See [`Memory::wall_clock_set`]. `None` once a majority has had this node's time.
+    /// The step by which the wall clock was set forward while this node last ran. `None` once a
+    /// majority has had this node's time.
     wall_clock_set: Option<Correction>,
 }
 
+/// One measurement of a peer's clock.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
+    /// How far the peer's clock is ahead of this node's.
     offset_ms: i64,
     /// The offset of the time that the peer took for the agreed one.
     agreed_ms: Option<i64>,
@@ -73,9 +78,9 @@ impl Reading {
 }
 
 impl Agreement {
-    pub(crate) fn new(own: NodeId, memory: Memory) -> Self {
+    pub(crate) fn new(this_node: NodeId, memory: Memory) -> Self {
         Self {
-            own,
+            this_node,
             voters: BTreeSet::new(),
             readings: BTreeMap::new(),
             agreed_ms: None,
@@ -89,6 +94,8 @@ impl Agreement {
         self.correction
     }
 
+    /// How far the agreed time is ahead of this node's clock. While no time is agreed, the result
+    /// has the offset of the earliest clock instead.
     pub(crate) fn offset(&self) -> ClockOffset {
         if let Some(agreed_ms) = self.agreed_ms {
             return ClockOffset::Agreed(agreed_ms);
@@ -113,7 +120,7 @@ impl Agreement {
             !voters.is_empty(),
             "a node that knows no voter would agree with itself"
         );
-        self.voters = voters.iter().copied().chain([self.own]).collect();
+        self.voters = voters.iter().copied().chain([self.this_node]).collect();
         self.decide(now_ms);
     }
 
@@ -125,71 +132,78 @@ impl Agreement {
         opinion: ClockOpinion,
         now_ms: u64,
     ) {
-        if node == self.own {
+        if node == self.this_node {
             return;
         }
         let agreed_ms = opinion
             .agreed_offset_ms
             .map(|agreed_ms| offset_ms.saturating_add(agreed_ms));
-        self.readings.insert(
-            node,
-            Reading {
-                offset_ms,
-                agreed_ms,
-                taken_ms: now_ms,
-            },
-        );
+        let reading = Reading {
+            offset_ms,
+            agreed_ms,
+            taken_ms: now_ms,
+        };
+        self.readings.insert(node, reading);
 
-        let told = opinion.correction.unwrap_or_default();
-        if !self.is_in_future(told, now_ms) {
-            self.correction.at_ms = self.correction.at_ms.max(told.at_ms);
-            self.correction.by_ms = self.correction.by_ms.max(told.by_ms);
+        let peer_correction = opinion.correction.unwrap_or_default();
+        if !self.is_in_future(peer_correction, now_ms) {
+            self.correction.at_ms = self.correction.at_ms.max(peer_correction.at_ms);
+            self.correction.by_ms = self.correction.by_ms.max(peer_correction.by_ms);
         }
         self.decide(now_ms);
     }
 
-    /// Whether the agreed time has not reached a correction. Then that is not in force here yet, or
-    /// was taken back.
+    /// Whether the time of `correction` lies well after the agreed time. Such a correction is not
+    /// in force on this node yet, or was taken back.
     fn is_in_future(&self, correction: Correction, now_ms: u64) -> bool {
         let Some(agreed_ms) = self.agreed_ms else {
             return false;
         };
-        correction.at_ms
-            > now_ms
-                .saturating_add_signed(agreed_ms)
-                .saturating_add(SKEW_MIN_MS)
+        let agreed_now_ms = now_ms.saturating_add_signed(agreed_ms);
+        correction.at_ms > agreed_now_ms.saturating_add(SKEW_MIN_MS)
     }
 
-    /// Goes on with the time that is `elected_ms` ahead of this node's clock, and notes whether
-    /// that is a correction.
+    /// Makes the time that is `elected_ms` ahead of this node's clock the agreed one. Records a
+    /// correction if that is a jump forward.
     fn adopt(&mut self, elected_ms: i64, now_ms: u64) {
-        let before_ms = self.agreed_ms.replace(elected_ms);
+        let previous_ms = self.agreed_ms.replace(elected_ms);
         if self.is_in_future(self.correction, now_ms) {
             self.correction = Correction::default();
         }
 
         // A node that has just started has had no agreement, so it goes by those of its peers.
-        let fresh = self
-            .readings
-            .values()
-            .filter(|reading| reading.is_fresh(now_ms));
-        let mut former_ms =
-            before_ms.or_else(|| fresh.filter_map(|reading| reading.agreed_ms).min());
-        if elected_ms == 0
-            && let Some(set) = self.wall_clock_set.take()
-            && self.correction.at_ms < set.at_ms
-        {
-            former_ms = Some(former_ms.unwrap_or(0).min(-set.by_ms.cast_signed()));
+        let mut former_ms = previous_ms.or_else(|| self.earliest_agreement_of_peers(now_ms));
+        if elected_ms == 0 {
+            // A majority has this node's time. If its wall clock was set forward before the start,
+            // the agreed time has jumped by as much.
+            let wall_clock_set = self.wall_clock_set.take();
+            if let Some(step) = wall_clock_set
+                && self.correction.at_ms < step.at_ms
+            {
+                former_ms = Some(former_ms.unwrap_or(0).min(-step.by_ms.cast_signed()));
+            }
         }
         let Some(former_ms) = former_ms else { return };
-        let jump_ms = elected_ms.saturating_sub(former_ms).max(0).unsigned_abs();
-        if jump_ms < SKEW_MIN_MS {
-            return;
-        }
 
+        let jump_ms = elected_ms.saturating_sub(former_ms).max(0).unsigned_abs();
+        if jump_ms >= SKEW_MIN_MS {
+            self.record_jump(jump_ms, now_ms.saturating_add_signed(elected_ms));
+        }
+    }
+
+    /// The offset of the earliest time that a recently heard peer takes for the agreed one.
+    fn earliest_agreement_of_peers(&self, now_ms: u64) -> Option<i64> {
+        self.readings
+            .values()
+            .filter(|reading| reading.is_fresh(now_ms))
+            .filter_map(|reading| reading.agreed_ms)
+            .min()
+    }
+
+    /// Adds to the correction that the agreed time has jumped forward by `jump_ms`, to `at_ms`.
+    fn record_jump(&mut self, jump_ms: u64, at_ms: u64) {
         // A peer may have told this node of the same jump. To count one twice would only make
         // deadlines late.
-        let at_ms = now_ms.saturating_add_signed(elected_ms);
         let known = self.correction;
         let is_known = at_ms.abs_diff(known.at_ms) < READING_MS
             && known.by_ms.saturating_add(SKEW_MIN_MS) > jump_ms;
@@ -204,12 +218,14 @@ impl Agreement {
         };
     }
 
+    /// Decides again, from the current readings, on the agreed time and on the skewed nodes.
     fn decide(&mut self, now_ms: u64) {
         if self.voters.is_empty() {
             return;
         }
         self.readings
             .retain(|node, reading| self.voters.contains(node) || reading.is_fresh(now_ms));
+        // This node votes for its own clock, whose offset is 0.
         let mut votes = vec![0];
         for (node, reading) in &self.readings {
             if self.voters.contains(node) && reading.is_fresh(now_ms) {
@@ -227,21 +243,26 @@ impl Agreement {
             self.skewed.clear();
             return;
         }
-        let Some(agreed_ms) = self.agreed_ms else {
-            return;
-        };
+        if let Some(agreed_ms) = self.agreed_ms {
+            self.skewed = self.find_skewed(agreed_ms, &votes);
+        }
+    }
+
+    /// The nodes whose clocks are far from the agreed offset `agreed_ms`, and that `votes` do not
+    /// back either.
+    fn find_skewed(&self, agreed_ms: i64, votes: &[i64]) -> BTreeSet<NodeId> {
         let mut skewed = BTreeSet::new();
         if agreed_ms != 0 {
-            skewed.insert(self.own);
+            skewed.insert(self.this_node);
         }
         for (node, reading) in &self.readings {
             let limit_ms = self.limit_ms(*node);
             let is_far = reading.offset_ms.abs_diff(agreed_ms) >= limit_ms;
-            if is_far && !self.is_backed(reading.offset_ms, limit_ms, &votes) {
+            if is_far && !self.is_backed(reading.offset_ms, limit_ms, votes) {
                 skewed.insert(*node);
             }
         }
-        self.skewed = skewed;
+        skewed
     }
 
     /// The offset that these votes agree on, if any.
@@ -250,7 +271,7 @@ impl Agreement {
         if votes.len() == 1 && self.agreed_ms.is_some() {
             return None;
         }
-        let limit_ms = self.limit_ms(self.own);
+        let limit_ms = self.limit_ms(self.this_node);
         if self.is_backed(0, limit_ms, votes) {
             return Some(0);
         }
@@ -268,11 +289,12 @@ impl Agreement {
         }
     }
 
+    /// Whether most voters have voted for an offset that is less than `limit_ms` from `offset_ms`.
     fn is_backed(&self, offset_ms: i64, limit_ms: u64, votes: &[i64]) -> bool {
-        let close = votes
+        let close_votes = votes
             .iter()
             .filter(|vote| vote.abs_diff(offset_ms) < limit_ms);
-        2 * close.count() > self.voters.len()
+        2 * close_votes.count() > self.voters.len()
     }
 
     /// The smallest difference at which the clock of `node` disagrees with another.
@@ -297,7 +319,8 @@ mod tests {
     /// 3 and so on.
     fn after(voters: NodeId, offsets: &[i64]) -> Agreement {
         let mut agreement = Agreement::new(1, Memory::default());
-        agreement.set_voters(&Vec::from_iter(1..=voters), 0);
+        let voters: Vec<NodeId> = (1..=voters).collect();
+        agreement.set_voters(&voters, 0);
         for (node, offset_ms) in (2..).zip(offsets) {
             agreement.compare(node, *offset_ms, ClockOpinion::default(), 0);
         }
@@ -307,7 +330,8 @@ mod tests {
     #[track_caller]
     fn check(agreement: &Agreement, offset: ClockOffset, skewed: &[NodeId]) {
         assert_eq!(agreement.offset(), offset);
-        assert_eq!(Vec::from_iter(agreement.skewed().iter().copied()), skewed);
+        let actual: Vec<NodeId> = agreement.skewed().iter().copied().collect();
+        assert_eq!(actual, skewed);
     }
 
     #[test]

@@ -2,62 +2,66 @@
 //! renewal wakes no queue.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use warren_machines::backup::{IDLE_TIMEOUT_MS, RENEW_MS};
 
 use super::Directory;
 
-/// The last part of a lease. It begins only when the node notices that a renewal is overdue, and
-/// again when a peer changes: the node itself may have been frozen or cut off, or its clock may
-/// have jumped.
+/// The grace period at the end of a backup's lease. It begins only when the node notices that a
+/// renewal is overdue, and again when a peer changes: the node itself may have been frozen or cut
+/// off, or its clock may have jumped.
 const GRACE_MS: u64 = 2 * RENEW_MS;
-/// A backup that is forgotten gets a new lease, if a queue still has its snapshot.
+/// The most leases that a node remembers. A backup whose lease is forgotten gets a new one, if a
+/// queue still has its snapshot.
 const LEASES_MAX: usize = 256;
 
+/// The time for which this node's queues keep the snapshots of one backup.
 #[derive(Clone, Copy)]
-struct Lease {
+struct BackupLease {
     until_ms: u64,
-    /// During and after the grace: the number of the peers' changes at its start.
-    overdue_at: Option<u64>,
+    /// The count of the peers' changes when the grace period began; `None` before it has begun.
+    grace_began_at_change: Option<u64>,
 }
 
-impl Lease {
+impl BackupLease {
     fn new(now_ms: u64) -> Self {
         Self {
             until_ms: now_ms + IDLE_TIMEOUT_MS - GRACE_MS,
-            overdue_at: None,
+            grace_began_at_change: None,
         }
     }
 }
 
-/// The leases, by the backups' ids.
+/// The leases of the backups that this node knows, by the backups' ids.
 #[derive(Default)]
-pub(super) struct BackupLeases(Mutex<BTreeMap<u64, Lease>>);
+pub(super) struct BackupLeases(Mutex<BTreeMap<u64, BackupLease>>);
 
 impl BackupLeases {
-    /// Leaves room for one more.
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Lease>> {
-        let mut leases = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if leases.len() >= LEASES_MAX {
-            let oldest = leases
-                .iter()
-                .min_by_key(|(_, lease)| lease.until_ms)
-                .map(|(id, _)| *id);
-            leases.retain(|id, _| Some(*id) != oldest);
+    /// Locks the leases. If there is no room for one more, forgets the one that ends first.
+    fn lock_with_room(&self) -> MutexGuard<'_, BTreeMap<u64, BackupLease>> {
+        let mut leases = self.0.lock();
+        if leases.len() >= LEASES_MAX
+            && let Some((&oldest_id, _)) = leases.iter().min_by_key(|(_, lease)| lease.until_ms)
+        {
+            leases.remove(&oldest_id);
         }
         leases
     }
 
-    fn check(&self, id: u64, changes: u64, now_ms: u64) -> Option<u64> {
-        let mut leases = self.lock();
-        let lease = leases.entry(id).or_insert_with(|| Lease::new(now_ms));
+    /// Returns when the lease of the backup `id` ends, or `None` if it has ended. An overdue lease
+    /// gets a grace period, and another one whenever the count of `peer_changes` has changed.
+    fn check(&self, id: u64, peer_changes: u64, now_ms: u64) -> Option<u64> {
+        let mut leases = self.lock_with_room();
+        let lease = leases.entry(id).or_insert_with(|| BackupLease::new(now_ms));
         // The clock may have been set back.
         lease.until_ms = lease.until_ms.min(now_ms + IDLE_TIMEOUT_MS);
-        if now_ms >= lease.until_ms && lease.overdue_at != Some(changes) {
-            *lease = Lease {
+
+        let is_overdue = now_ms >= lease.until_ms;
+        if is_overdue && lease.grace_began_at_change != Some(peer_changes) {
+            *lease = BackupLease {
                 until_ms: now_ms + GRACE_MS,
-                overdue_at: Some(changes),
+                grace_began_at_change: Some(peer_changes),
             };
         }
         (now_ms < lease.until_ms).then_some(lease.until_ms)
@@ -65,13 +69,16 @@ impl BackupLeases {
 }
 
 impl Directory {
-    /// Must be called for each step of a backup that reaches this node.
+    /// Renews the lease of the backup `id`. Must be called for each step of a backup that reaches
+    /// this node.
     pub fn renew_backup(&self, id: u64, now_ms: u64) {
-        self.backups.lock().insert(id, Lease::new(now_ms));
+        self.backups
+            .lock_with_room()
+            .insert(id, BackupLease::new(now_ms));
     }
 
-    /// When to ask again whether the backup goes on; `None` if it is abandoned. An unknown backup
-    /// gets a whole lease.
+    /// Checks whether the backup `id` goes on. Returns the time at which to check again, or `None`
+    /// if the backup is abandoned. An unknown backup gets a whole lease.
     pub fn check_backup(&self, id: u64, now_ms: u64) -> Option<u64> {
         self.backups.check(id, self.running.changes().count, now_ms)
     }
@@ -98,10 +105,12 @@ mod tests {
     fn the_oldest_leases_are_forgotten() {
         let leases = BackupLeases::default();
         let count = 2 * LEASES_MAX as u64;
-        (0..count).for_each(|id| _ = leases.check(id, 0, id));
+        for id in 0..count {
+            leases.check(id, 0, id);
+        }
         assert!(
             leases
-                .lock()
+                .lock_with_room()
                 .keys()
                 .copied()
                 .eq(count + 1 - LEASES_MAX as u64..count)

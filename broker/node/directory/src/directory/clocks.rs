@@ -1,8 +1,7 @@
 //! Keeps this node's [`Agreement`] about the time, and tells the queues and the operator what it
 //! decides.
 
-use std::sync::{PoisonError, RwLock};
-
+use parking_lot::RwLock;
 use warren_cluster::NodeId;
 use warren_cluster::group::{ClockOffset, SharedClockOffset};
 use warren_proto::group::ClockOpinion;
@@ -10,6 +9,7 @@ use warren_proto::group::ClockOpinion;
 use super::{Directory, Inbound};
 use crate::clock::{Agreement, Memory};
 
+/// What this node has concluded about the clocks of its cluster.
 pub(super) struct Clocks {
     agreement: RwLock<Agreement>,
     /// Where the node's groups read the agreement's offset.
@@ -17,9 +17,9 @@ pub(super) struct Clocks {
 }
 
 impl Clocks {
-    pub(super) fn new(own: NodeId) -> Self {
+    pub(super) fn new(this_node: NodeId) -> Self {
         Self {
-            agreement: RwLock::new(Agreement::new(own, Memory::default())),
+            agreement: RwLock::new(Agreement::new(this_node, Memory::default())),
             offset: SharedClockOffset::default(),
         }
     }
@@ -39,12 +39,7 @@ impl Directory {
 
     /// Whether the node's clock is far from the majority's, so that it should lead no queue.
     pub fn is_skewed(&self, node: NodeId) -> bool {
-        let agreement = self
-            .clocks
-            .agreement
-            .read()
-            .unwrap_or_else(PoisonError::into_inner);
-        agreement.skewed().contains(&node)
+        self.clocks.agreement.read().skewed().contains(&node)
     }
 
     /// Sets the voters of the metadata's group, a majority of which has to agree on the time. There
@@ -58,15 +53,15 @@ impl Directory {
         self.change_agreement(|agreement| agreement.compare(node, offset_ms, opinion, now_ms));
     }
 
+    /// Applies `change` to the agreement about the time, and publishes the result. Logs a
+    /// correction or a skew of this node, and tells the running replicas whose skew has begun or
+    /// ended.
     fn change_agreement(&self, change: impl FnOnce(&mut Agreement)) {
-        let mut agreement = self
-            .clocks
-            .agreement
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut agreement = self.clocks.agreement.write();
         let skewed_before = agreement.skewed().clone();
         let corrected_before_ms = agreement.correction().by_ms;
         change(&mut agreement);
+
         let offset = agreement.offset();
         let correction = agreement.correction();
         self.clocks.offset.set_correction(correction);

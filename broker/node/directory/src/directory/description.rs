@@ -6,11 +6,13 @@ use serde::{Deserialize, Serialize};
 use warren_cluster::group::shell::GroupShell;
 use warren_cluster::group::{Role, Status};
 use warren_cluster::machine::Machine;
+use warren_cluster::{GroupId, NodeId};
 use warren_machines::base::{Balance, Cached, Losses};
 use warren_proto::record::SessionId;
 
 use crate::statistics::{Lengths, QueueGauges};
 
+/// The role of a replica that has not been read from the store yet.
 const OPENING: &str = "opening";
 
 /// One replica as its node sees it. Nodes of different builds exchange this, so the field names
@@ -18,35 +20,35 @@ const OPENING: &str = "opening";
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Replica {
-    pub group: u64,
-    pub node: u64,
+    pub group: GroupId,
+    pub node: NodeId,
     /// `leader`, `follower`, `candidate`, `repairing`, `crashed`, or `opening` until the sweep has
     /// reached it. Of a dormant queue without a leader, the replica that would be elected says
     /// `leader`.
     pub role: String,
     pub is_dormant: bool,
     /// The group's voters, as known to this replica.
-    pub voters: Vec<u64>,
+    pub voters: Vec<NodeId>,
     /// The group's learners, as known to this replica.
-    pub learners: Vec<u64>,
+    pub learners: Vec<NodeId>,
     /// Whether this replica may have lost its log, and has no vote until it has caught up. Also set
     /// while it is opening.
     pub may_have_lost_log: bool,
-    /// Whether it has what could be read from an old or damaged store, although it may have lost
-    /// its log.
+    /// Whether this replica has what could be read from an old or damaged store, although it may
+    /// have lost its log.
     pub is_salvaged: bool,
-    /// Whether it has no vote because it repairs its log.
+    /// Whether this replica has no vote because it repairs its log.
     pub is_repairing: bool,
     /// What the queue has lost to damage.
     pub losses: Losses,
     /// Whether this replica is intact, and certain that the group has two voters.
     pub is_pair: bool,
     /// For the metadata: the members that had the data of another cluster when they last connected.
-    pub foreign_nodes: Vec<u64>,
+    pub foreign_nodes: Vec<NodeId>,
     /// The epoch of the latest forced recovery that this replica knows of.
     pub recovery_epoch: u64,
     /// Voters that could take over leadership immediately. Only the leader reports them.
-    pub caught_up_voters: Vec<u64>,
+    pub caught_up_voters: Vec<NodeId>,
     /// The term and the log positions are `None` for a transient queue.
     pub term: Option<u64>,
     pub last_index: Option<u64>,
@@ -67,7 +69,7 @@ pub struct Replica {
     pub offsets: Option<(u64, u64)>,
     /// Messages enqueued since the queue was created.
     pub published: u64,
-    /// Those of them that a migration has brought.
+    /// How many of the `published` messages a migration has brought.
     pub migrated: u64,
     /// Log entries that were read from disk.
     pub reads: u64,
@@ -85,7 +87,8 @@ impl Replica {
     pub fn in_group<M: Machine>(self, shell: &GroupShell<M>) -> Self {
         let core = shell.core();
         let status = shell.status();
-        let may_take_over = |voter: &u64| status.role == Role::Leader && core.has_caught_up(*voter);
+        let may_take_over =
+            |voter: &NodeId| status.role == Role::Leader && core.has_caught_up(*voter);
         Self {
             voters: core.members().to_vec(),
             caught_up_voters: core
@@ -126,12 +129,13 @@ impl Replica {
             .max_by_key(|replica| replica.counted_at)
     }
 
-    /// The running replica that knows most about the group.
+    /// The replica that has applied most entries, among those that have neither crashed nor may
+    /// have lost their log.
     pub fn best_informed(replicas: &[Self]) -> Option<&Self> {
-        let informed = replicas
+        replicas
             .iter()
-            .filter(|replica| !replica.may_have_lost_log && replica.crash.is_none());
-        informed.max_by_key(|replica| replica.applied)
+            .filter(|replica| !replica.may_have_lost_log && replica.crash.is_none())
+            .max_by_key(|replica| replica.applied)
     }
 
     /// Whether a forced recovery could go on with this replica.
@@ -139,8 +143,8 @@ impl Replica {
         (!self.may_have_lost_log || self.is_salvaged) && self.last_index.is_some()
     }
 
-    /// The answer for a replica that has not been read from the store.
-    pub fn opening(group: u64, node: u64) -> Self {
+    /// The description of a replica that has not been read from the store yet.
+    pub fn opening(group: GroupId, node: NodeId) -> Self {
         Self {
             group,
             node,
@@ -150,7 +154,8 @@ impl Replica {
         }
     }
 
-    /// Whether nothing is known of its log yet: it may be intact, or lost.
+    /// Whether the replica has not been read from the store yet, so that its log may be intact or
+    /// lost.
     pub fn is_opening(&self) -> bool {
         self.role == OPENING
     }
@@ -199,12 +204,12 @@ pub struct Consumer {
     pub prefetch: u32,
     /// The consumer is an AMQP 1.0 link that cannot get a message now.
     pub lacks_link_credit: bool,
-    /// Whether another one is the single active consumer.
+    /// Whether the consumer waits because another one is the single active consumer.
     pub waits: bool,
-    /// Whether it is a member of one of a stream's consumer groups.
+    /// Whether the consumer is a member of one of a stream's consumer groups.
     pub is_member: bool,
     /// Deliveries that the consumer has not settled.
     pub unsettled: u64,
-    /// The encoded table: a decoded one takes far more memory.
+    /// The consumer's arguments, as an encoded table: a decoded one takes far more memory.
     pub arguments: Vec<u8>,
 }

@@ -62,7 +62,8 @@ pub enum Inbound {
     /// The peer link to the given node has room again. For this node: its sessions have taken a
     /// round of an inbox.
     PeerLinkWritable(NodeId),
-    /// A node asks who leads the group: see [`LeaderQuery`](warren_proto::node::LeaderQuery).
+    /// The node `from` asks who leads the group. `can_wait` is the field of its
+    /// [`LeaderQuery`](warren_proto::node::LeaderQuery).
     LeaderQuery { from: NodeId, can_wait: bool },
     /// The given node's replica is dormant, and asks for this one's digest.
     Compare(NodeId, Digest),
@@ -153,32 +154,70 @@ impl Inbound {
     }
 }
 
-/// A reservation in a mailbox's byte budget, released when the message is dropped.
+/// The two kinds of messages whose bytes in a mailbox are limited, each by itself.
+#[derive(Clone, Copy, Debug)]
+enum LimitedKind {
+    Batch,
+    Raft,
+}
+
+/// The bytes of the messages that wait in one mailbox.
 #[derive(Debug, Default)]
-pub struct MailboxPermit(Option<(Arc<[AtomicUsize; 2]>, usize, usize)>);
+struct WaitingBytes {
+    batches: AtomicUsize,
+    raft_messages: AtomicUsize,
+}
+
+impl WaitingBytes {
+    fn counter(&self, kind: LimitedKind) -> &AtomicUsize {
+        match kind {
+            LimitedKind::Batch => &self.batches,
+            LimitedKind::Raft => &self.raft_messages,
+        }
+    }
+}
+
+/// A reservation in a mailbox's byte budget, released when the message is dropped. The default
+/// reserves nothing.
+#[derive(Debug, Default)]
+pub struct MailboxPermit(Option<Reservation>);
+
+#[derive(Debug)]
+struct Reservation {
+    waiting: Arc<WaitingBytes>,
+    kind: LimitedKind,
+    bytes: usize,
+}
 
 impl MailboxPermit {
-    /// Reserves `bytes` unless the total would exceed `most`. An empty mailbox accepts one message
-    /// of any size.
-    fn take(
-        waiting: &Arc<[AtomicUsize; 2]>,
-        kind: usize,
-        bytes: usize,
-        most: usize,
-    ) -> Option<Self> {
-        let fits =
-            |before: usize| (before == 0 || before + bytes <= most).then_some(before + bytes);
-        waiting[kind]
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits)
+    /// Reserves `bytes` for a message of `kind`, unless the total would exceed
+    /// [`WAITING_BYTES_MAX`]. An empty mailbox accepts one message of any size.
+    fn reserve(waiting: &Arc<WaitingBytes>, kind: LimitedKind, bytes: usize) -> Option<Self> {
+        let add_if_fits = |total: usize| {
+            let fits = total == 0 || total + bytes <= WAITING_BYTES_MAX;
+            fits.then_some(total + bytes)
+        };
+        waiting
+            .counter(kind)
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_if_fits)
             .ok()?;
-        Some(Self(Some((waiting.clone(), kind, bytes))))
+        Some(Self(Some(Reservation {
+            waiting: Arc::clone(waiting),
+            kind,
+            bytes,
+        })))
     }
 }
 
 impl Drop for MailboxPermit {
     fn drop(&mut self) {
-        if let Some((waiting, kind, bytes)) = self.0.take() {
-            waiting[kind].fetch_sub(bytes, Ordering::Relaxed);
+        if let Some(reservation) = &self.0 {
+            let counter = reservation.waiting.counter(reservation.kind);
+            let total = counter.fetch_sub(reservation.bytes, Ordering::Relaxed);
+            assert!(
+                total >= reservation.bytes,
+                "a mailbox has released more bytes than it reserved"
+            );
         }
     }
 }
@@ -188,8 +227,7 @@ impl Drop for MailboxPermit {
 #[derive(Debug)]
 pub(super) struct Bounded<M> {
     mailbox: M,
-    /// The bytes of the batches, and of the Raft messages.
-    waiting: Arc<[AtomicUsize; 2]>,
+    waiting: Arc<WaitingBytes>,
 }
 
 impl<M: Mailbox<Inbound>> Bounded<M> {
@@ -203,13 +241,12 @@ impl<M: Mailbox<Inbound>> Bounded<M> {
 
 impl<M: Mailbox<Inbound>> Mailbox<Inbound> for Bounded<M> {
     fn offer(&self, mut message: Inbound) -> Result<(), Refused> {
-        let (room, bytes, kind) = match &mut message {
-            Inbound::Batch { bytes, room, .. } => (room, bytes, 0),
-            Inbound::Raft { bytes, room } => (room, bytes, 1),
+        let (permit, len, kind) = match &mut message {
+            Inbound::Batch { bytes, room, .. } => (room, bytes.len(), LimitedKind::Batch),
+            Inbound::Raft { bytes, room } => (room, bytes.len(), LimitedKind::Raft),
             _ => return self.mailbox.offer(message),
         };
-        *room = MailboxPermit::take(&self.waiting, kind, bytes.len(), WAITING_BYTES_MAX)
-            .ok_or(Refused::Full)?;
+        *permit = MailboxPermit::reserve(&self.waiting, kind, len).ok_or(Refused::Full)?;
         self.mailbox.offer(message)
     }
 

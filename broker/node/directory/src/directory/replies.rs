@@ -34,15 +34,12 @@ impl Directory {
         &self.replies
     }
 
-    fn is_here(&self, session: SessionId) -> bool {
-        session.node == self.node && session.incarnation == self.incarnation
-    }
-
     /// Sends a reply to its requester, wherever that is. Dropped if the peer link is full or down.
     pub fn send_reply(&self, reply: Reply) {
         let node = reply.token.session.node;
         if node == self.node {
-            return self.deliver_reply(reply);
+            self.deliver_reply(reply);
+            return;
         }
         let message = DirectReply {
             vhost: reply.vhost.as_str().to_owned(),
@@ -59,22 +56,20 @@ impl Directory {
         }
     }
 
+    /// Passes a reply to its requester on this node. Drops it if the requester is gone or has too
+    /// many unread replies.
     fn deliver_reply(&self, reply: Reply) {
-        let session = reply.token.session;
-        if !self.is_here(session) {
+        let Some(mailbox) = self.session_mailbox(reply.token.session) else {
             return;
-        }
-        let mailbox = self.sessions().get(&session.id).cloned();
-        // The mailbox bound can be ignored: the registry limits a session's unread replies.
-        if let Some(mailbox) = mailbox
-            && let Some(accepted) = self.replies.accept(reply)
-        {
+        };
+        if let Some(accepted) = self.replies.accept(reply) {
+            // The mailbox bound can be ignored: the registry limits a session's unread replies.
             mailbox.force_send(SessionEvent::Reply(Box::new(accepted)));
         }
     }
 
     /// Delivers a direct reply from another node to its requester on this node.
-    pub fn reply_arrived(&self, message: &DirectReply) {
+    pub fn on_direct_reply(&self, message: &DirectReply) {
         let Some(token) = Token::parse(&message.queue) else {
             return;
         };
@@ -101,10 +96,10 @@ impl Directory {
         self.tell(token.session.node, Kind::DirectReplyQuery(query));
     }
 
-    /// Another node asks whether a requester exists on this node.
-    pub fn reply_asked(&self, from: NodeId, query: DirectReplyQuery) {
+    /// Answers another node's query whether a requester of direct replies exists on this node.
+    pub fn on_direct_reply_query(&self, from: NodeId, query: DirectReplyQuery) {
         let exists = Token::parse(&query.queue).is_some_and(|token| {
-            self.is_here(token.session) && self.replies.contains(&token, &query.vhost)
+            self.is_local_session(token.session) && self.replies.contains(&token, &query.vhost)
         });
         let answer = DirectReplyStatus {
             queue: query.queue,
@@ -122,7 +117,7 @@ impl Directory {
         let Ok(number) = u16::try_from(answer.channel) else {
             return;
         };
-        let mailbox = self.sessions().get(&answer.session).cloned();
+        let mailbox = self.sessions.lock().get(&answer.session).cloned();
         if answer.incarnation == self.incarnation
             && let Some(mailbox) = mailbox
         {

@@ -5,17 +5,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use warren_cluster::GroupId;
 
-/// The sessions share it, and drop it at once: the inbox waits for that.
+/// The messages that an inbox hands to its node's sessions at one time. The sessions share the
+/// round, and must drop it at once, because the inbox waits for that.
 pub struct Round {
     /// The inbox's group.
     pub group: GroupId,
-    /// Publish payloads.
+    /// The messages, as publish payloads.
     pub messages: Vec<Bytes>,
     on_taken: Box<dyn Fn() + Send + Sync>,
 }
 
 impl Round {
-    /// `on_taken` is called when the last session has dropped the round.
+    /// Creates a round of the inbox `group`. `on_taken` is called when the last session has dropped
+    /// it.
     pub fn new(
         group: GroupId,
         messages: Vec<Bytes>,

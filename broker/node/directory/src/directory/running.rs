@@ -2,8 +2,8 @@
 //! it finds out from [`PeerChanges`] what it has missed.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use warren_cluster::{GroupId, NodeId};
 
 use super::Inbound;
@@ -19,7 +19,7 @@ pub struct PeerChanges {
 }
 
 impl PeerChanges {
-    /// Whether the peer has changed after the first `count` changes.
+    /// Whether `peer` has had a change whose number is greater than `count`.
     pub fn has_changed(&self, peer: NodeId, count: u64) -> bool {
         self.latest
             .iter()
@@ -27,50 +27,64 @@ impl PeerChanges {
     }
 }
 
-/// The mailboxes of the actors that run, by their groups.
+/// The mailboxes of the actors that run on this node, and the peers' changes that they were told.
 #[derive(Default)]
-pub struct Running(Mutex<(BTreeMap<GroupId, MailboxRef<Inbound>>, PeerChanges)>);
+pub struct Running(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    mailboxes: BTreeMap<GroupId, MailboxRef<Inbound>>,
+    changes: PeerChanges,
+}
 
 impl Running {
-    fn lock(&self) -> MutexGuard<'_, (BTreeMap<GroupId, MailboxRef<Inbound>>, PeerChanges)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Must precede the actor's first look at the other nodes.
+    /// Adds the actor of `group` to those that are told of changes. This must precede the actor's
+    /// first look at the other nodes, or it could miss a change.
     pub fn enter(&self, group: GroupId, mailbox: MailboxRef<Inbound>) {
-        self.lock().0.insert(group, mailbox);
+        self.0.lock().mailboxes.insert(group, mailbox);
     }
 
-    /// Returns the number of changes of which the actor was told, or is about to be.
+    /// Stops telling the actor of `group` of changes. Returns the number of changes of which it was
+    /// told, or is about to be.
     pub fn leave(&self, group: GroupId) -> u64 {
-        let mut state = self.lock();
-        state.0.remove(&group);
-        state.1.count
+        let mut state = self.0.lock();
+        state.mailboxes.remove(&group);
+        state.changes.count
     }
 
+    /// The peers' changes so far.
     pub fn changes(&self) -> PeerChanges {
-        self.lock().1.clone()
+        self.0.lock().changes.clone()
     }
 
-    /// Sends a message to each actor, even if its mailbox is full. That is safe for what follows
-    /// from a change of a node.
-    pub fn tell(&self, message: impl Fn() -> Inbound) {
-        self.tell_change(None, message);
+    /// Sends a message to each running actor, even if its mailbox is full. That is safe for
+    /// messages that follow from a change of a node, because those are rare.
+    pub fn tell(&self, make_message: impl Fn() -> Inbound) {
+        self.send_to_all(None, make_message);
     }
 
-    /// The same, if `peer` has changed its state or its link was reset.
-    pub fn tell_change(&self, peer: Option<NodeId>, message: impl Fn() -> Inbound) {
-        let mut state = self.lock();
-        let (mailboxes, changes) = &mut *state;
-        if let Some(peer) = peer {
+    /// Counts that `peer` has changed its state or that its link was reset, and sends a message to
+    /// each running actor, even if its mailbox is full.
+    pub fn tell_peer_change(&self, peer: NodeId, make_message: impl Fn() -> Inbound) {
+        self.send_to_all(Some(peer), make_message);
+    }
+
+    /// Sends a message to each running actor. A change of `changed_peer` is counted under the lock
+    /// that selects the actors, so that each actor either gets the message or finds the change when
+    /// it wakes.
+    fn send_to_all(&self, changed_peer: Option<NodeId>, make_message: impl Fn() -> Inbound) {
+        let mut state = self.0.lock();
+        if let Some(peer) = changed_peer {
+            let changes = &mut state.changes;
             changes.count += 1;
             changes.latest.retain(|(node, _)| *node != peer);
             changes.latest.push((peer, changes.count));
         }
-        let mailboxes = Vec::from_iter(mailboxes.values().cloned());
+        let mailboxes: Vec<_> = state.mailboxes.values().cloned().collect();
         drop(state);
-        mailboxes
-            .iter()
-            .for_each(|mailbox| mailbox.force_send(message()));
+
+        for mailbox in &mailboxes {
+            mailbox.force_send(make_message());
+        }
     }
 }

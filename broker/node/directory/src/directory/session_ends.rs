@@ -9,8 +9,8 @@
 //! Until a queue has applied the end, it keeps the session's consumers and unsettled deliveries.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use warren_cluster::GroupId;
 use warren_proto::node::{SessionEnded, node_message::Kind};
 use warren_proto::record::{Command, SessionId, system};
@@ -19,14 +19,14 @@ use super::{Directory, FANOUT_WIDTH, SessionEvent};
 
 /// The maximum number of pending "session ended" notices.
 const PENDING_ENDS_MAX: usize = 65_536;
-/// A notice is repeated at its first, second and fourth retry, and so on. From this one on, the
-/// pause stays the same.
+/// The longest pause between two repetitions of a notice, in retries. Until it is reached, a notice
+/// is repeated at its first, second and fourth retry, and so on.
 const RETRIES_PAUSE_MAX: u32 = 8;
-/// How many notices of one session are under way. Few clients wait for them, and others wait behind
-/// them.
+/// How many notices of one session may be under way at a time. The window is small because few
+/// clients wait for these notices, while other clients' commands wait behind them.
 const WINDOW: usize = FANOUT_WIDTH / 4;
-/// At this retry a notice leaves the window: queues that are down must not keep the session alive
-/// in the others.
+/// The age, in retries, at which a notice no longer counts against the [`WINDOW`]: queues that are
+/// down must not keep the session alive in the others.
 const STALLED_AGE: u8 = 2;
 
 /// A "session ended" notice: the queue that it is for, and the session.
@@ -34,31 +34,72 @@ type PendingEnd = (GroupId, SessionId);
 
 /// The "session ended" notices that queues have not acknowledged yet.
 #[derive(Default)]
-pub(super) struct PendingEnds(Mutex<Ends>);
-
-/// How many retries a notice has seen: since it may last have been lost, and in all.
-#[derive(Default)]
-struct Sent {
-    retries: u32,
-    age: u8,
-}
+pub(super) struct PendingEnds(Mutex<Notices>);
 
 #[derive(Default)]
-struct Ends {
-    sent: BTreeMap<PendingEnd, Sent>,
-    /// The further queues of the sessions that have used more than [`WINDOW`]. No list is empty.
+struct Notices {
+    sent: BTreeMap<PendingEnd, SentNotice>,
+    /// For each session that has used more than [`WINDOW`] queues: those that were not told yet. No
+    /// list is empty.
     waiting: BTreeMap<SessionId, VecDeque<GroupId>>,
 }
 
-impl Ends {
-    fn sessions(&self, group: GroupId) -> impl Iterator<Item = SessionId> {
-        let from_group = self.sent.range((group, SessionId::SYSTEM)..);
-        from_group.map_while(move |((other, session), _)| (*other == group).then_some(*session))
+/// How long a sent notice has waited for its acknowledgement.
+#[derive(Default)]
+struct SentNotice {
+    /// The number of retries since the notice may last have been lost.
+    retries: u32,
+    /// The number of retries since the notice was first sent.
+    age: u8,
+}
+
+impl SentNotice {
+    /// Whether the current retry repeats the notice. The pauses grow exponentially.
+    fn is_due(&self) -> bool {
+        self.retries.is_power_of_two() || self.retries.is_multiple_of(RETRIES_PAUSE_MAX)
     }
 
-    fn next_waiting(&mut self, session: SessionId) -> Option<GroupId> {
+    /// Whether the notice counts against its session's [`WINDOW`].
+    fn is_in_window(&self) -> bool {
+        self.age < STALLED_AGE
+    }
+}
+
+/// What follows from the removal of an acknowledged notice.
+#[derive(Debug, PartialEq, Eq)]
+struct Removal {
+    /// Whether no other notice is pending for the same queue.
+    was_last_of_queue: bool,
+    /// The session's waiting queue that takes the notice's place in the window.
+    next_queue: Option<GroupId>,
+}
+
+/// The notices that one retry sends.
+#[derive(Default)]
+struct Retry {
+    /// The notices to send again, sorted by queue.
+    to_repeat: Vec<PendingEnd>,
+    /// The notices to send for the first time, for which their sessions' windows have room now.
+    to_begin: Vec<PendingEnd>,
+}
+
+impl Notices {
+    /// The sessions whose end was sent to the queue `group`, and is not acknowledged.
+    fn sessions_of(&self, group: GroupId) -> impl Iterator<Item = SessionId> {
+        self.sent
+            .range((group, SessionId::SYSTEM)..)
+            .take_while(move |((other_group, _), _)| *other_group == group)
+            .map(|((_, session), _)| *session)
+    }
+
+    /// Removes and returns the next queue that has yet to be told of the end of `session`.
+    fn pop_waiting(&mut self, session: SessionId) -> Option<GroupId> {
         let groups = self.waiting.get_mut(&session)?;
         let next = groups.pop_front();
+        assert!(
+            next.is_some(),
+            "a session's list of waiting queues is empty"
+        );
         if groups.is_empty() {
             self.waiting.remove(&session);
         }
@@ -67,80 +108,94 @@ impl Ends {
 }
 
 impl PendingEnds {
-    fn lock(&self) -> MutexGuard<'_, Ends> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds a notice, unless [`PENDING_ENDS_MAX`] are pending.
     fn insert(&self, group: GroupId, session: SessionId) {
-        let mut ends = self.lock();
-        if ends.sent.len() < PENDING_ENDS_MAX {
-            ends.sent.insert((group, session), Sent::default());
+        let mut notices = self.0.lock();
+        if notices.sent.len() < PENDING_ENDS_MAX {
+            notices.sent.insert((group, session), SentNotice::default());
         }
     }
 
     /// Whether a notice for the queue is pending.
     pub(super) fn has_any(&self, group: GroupId) -> bool {
-        self.lock().sessions(group).next().is_some()
+        self.0.lock().sessions_of(group).next().is_some()
     }
 
     /// Makes the next retry repeat all notices, because some may have been lost.
-    pub(super) fn hurry(&self) {
-        self.lock()
-            .sent
-            .values_mut()
-            .for_each(|sent| sent.retries = 0);
+    pub(super) fn reset_backoff(&self) {
+        let mut notices = self.0.lock();
+        for notice in notices.sent.values_mut() {
+            notice.retries = 0;
+        }
     }
 
-    /// Removes a notice, if it is pending. Returns whether it was the queue's last, and the queue
-    /// that takes its place.
-    fn remove(&self, group: GroupId, session: SessionId) -> Option<(bool, Option<GroupId>)> {
-        let mut ends = self.lock();
-        let is_in_window = ends.sent.remove(&(group, session))?.age < STALLED_AGE;
-        let is_last = ends.sessions(group).next().is_none();
-        Some((
-            is_last,
-            is_in_window.then(|| ends.next_waiting(session)).flatten(),
-        ))
+    /// Removes an acknowledged notice. Returns `None` if it was not pending.
+    fn remove(&self, group: GroupId, session: SessionId) -> Option<Removal> {
+        let mut notices = self.0.lock();
+        let notice = notices.sent.remove(&(group, session))?;
+        let was_last_of_queue = notices.sessions_of(group).next().is_none();
+        let next_queue = if notice.is_in_window() {
+            notices.pop_waiting(session)
+        } else {
+            None
+        };
+        Some(Removal {
+            was_last_of_queue,
+            next_queue,
+        })
     }
 
-    /// The notices to repeat at this retry, sorted by queue, and those to send for the first time.
-    fn retry(&self) -> (Vec<PendingEnd>, Vec<PendingEnd>) {
-        let mut ends = self.lock();
-        let mut room = BTreeMap::from_iter(ends.waiting.keys().map(|session| (*session, WINDOW)));
-        let mut due = Vec::new();
-        let mut next = Vec::new();
-        for (end, Sent { retries, age }) in &mut ends.sent {
-            *retries = retries.wrapping_add(1);
-            *age = age.saturating_add(1);
-            due.extend(
-                (retries.is_power_of_two() || retries.is_multiple_of(RETRIES_PAUSE_MAX))
-                    .then_some(*end),
-            );
-            room.entry(end.1)
-                .and_modify(|room| *room = room.saturating_sub((*age < STALLED_AGE).into()));
+    /// Ages all sent notices by one retry, and returns the notices to send now.
+    fn retry(&self) -> Retry {
+        let mut notices = self.0.lock();
+        let mut retry = Retry::default();
+        let mut window_room: BTreeMap<SessionId, usize> = notices
+            .waiting
+            .keys()
+            .map(|session| (*session, WINDOW))
+            .collect();
+
+        for (&(group, session), notice) in &mut notices.sent {
+            notice.retries = notice.retries.wrapping_add(1);
+            notice.age = notice.age.saturating_add(1);
+            if notice.is_due() {
+                retry.to_repeat.push((group, session));
+            }
+            if notice.is_in_window()
+                && let Some(room) = window_room.get_mut(&session)
+            {
+                *room = room.saturating_sub(1);
+            }
         }
-        for (session, room) in room {
-            next.extend((0..room).map_while(|_| Some((ends.next_waiting(session)?, session))));
+
+        for (session, room) in window_room {
+            for _ in 0..room {
+                let Some(group) = notices.pop_waiting(session) else {
+                    break;
+                };
+                retry.to_begin.push((group, session));
+            }
         }
-        (due, next)
+        retry
     }
 }
 
 impl Directory {
-    /// Calls [`Directory::end_session_in`] for each of a session's queues, for a few of them at a
-    /// time.
+    /// Tells the queues `groups` that a session of this node has ended. A few are told at once, and
+    /// each of the others when an earlier one has acknowledged the end or has stalled.
     pub fn end_session(&self, groups: impl IntoIterator<Item = GroupId>, session: SessionId) {
-        let mut first = VecDeque::from_iter(groups);
-        if first.len() > WINDOW {
+        let mut groups: VecDeque<GroupId> = groups.into_iter().collect();
+        if groups.len() > WINDOW {
+            let later_groups = groups.split_off(WINDOW);
             self.pending_ends
+                .0
                 .lock()
                 .waiting
-                .insert(session, first.split_off(WINDOW));
+                .insert(session, later_groups);
         }
-        first
-            .into_iter()
-            .for_each(|group| self.end_session_in(group, session));
+        for group in groups {
+            self.end_session_in(group, session);
+        }
     }
 
     /// Tells a queue that a session of this node has ended, and unsubscribes the session from its
@@ -151,29 +206,28 @@ impl Directory {
     /// this node.
     pub fn end_session_in(&self, group: GroupId, session: SessionId) {
         self.pending_ends.insert(group, session);
-        self.tell_end(group, &[session]);
+        self.send_session_ends(group, &[session]);
         self.unwatch(group, session);
     }
 
     /// Sends a queue's pending notices to its new leader.
-    pub(super) fn repeat_ends(&self, group: GroupId) {
-        let sessions = Vec::from_iter(self.pending_ends.lock().sessions(group));
+    pub(super) fn resend_session_ends(&self, group: GroupId) {
+        let sessions: Vec<SessionId> = self.pending_ends.0.lock().sessions_of(group).collect();
         if !sessions.is_empty() {
-            self.tell_end(group, &sessions);
+            self.send_session_ends(group, &sessions);
         }
     }
 
-    fn tell_end(&self, group: GroupId, sessions: &[SessionId]) {
-        let leader = {
-            let mut groups = self.groups();
-            // Recreate the directory's record of the group, which may have been removed with its
-            // last watching session.
-            let entry = groups.entry(group).or_default();
-            if entry.leader.is_none() {
-                entry.leader = self.home(group);
-            }
-            self.resolve_leader(entry)
-        };
+    /// Sends the queue's leader a "session ended" notice for each of `sessions`. Stops at the first
+    /// notice that cannot be sent.
+    fn send_session_ends(&self, group: GroupId, sessions: &[SessionId]) {
+        let mut groups = self.groups.lock();
+        // This recreates the directory's record of the group, if it was removed with its last
+        // watching session.
+        let record = self.record_of(&mut groups, group);
+        let leader = self.resolve_leader(record);
+        drop(groups);
+
         for session in sessions {
             let sent = self.send(group, &leader, system(&Command::SessionDown(*session)));
             if let Err(error) = sent {
@@ -185,18 +239,24 @@ impl Directory {
 
     /// Tells queues again which sessions of this node have ended. To be called about once a second.
     pub fn retry_session_ends(&self) {
-        let (pending, next) = self.pending_ends.retry();
-        next.into_iter()
-            .for_each(|(group, session)| self.end_session_in(group, session));
-        for ends in pending.chunk_by(|one, other| one.0 == other.0) {
-            let group = ends[0].0;
-            let sessions: Vec<SessionId> = ends.iter().map(|(_, session)| *session).collect();
+        let retry = self.pending_ends.retry();
+        for (group, session) in retry.to_begin {
+            self.end_session_in(group, session);
+        }
+
+        for notices in retry
+            .to_repeat
+            .chunk_by(|(group, _), (next_group, _)| group == next_group)
+        {
+            let (group, _) = notices[0];
+            let sessions: Vec<SessionId> = notices.iter().map(|(_, session)| *session).collect();
             if self.view.queue_by_group(group).is_some() {
-                self.tell_end(group, &sessions);
+                self.send_session_ends(group, &sessions);
             } else {
-                sessions
-                    .into_iter()
-                    .for_each(|session| self.end_acknowledged(group, session));
+                // A deleted queue will never acknowledge its notices.
+                for session in sessions {
+                    self.end_acknowledged(group, session);
+                }
             }
         }
     }
@@ -218,45 +278,41 @@ impl Directory {
 
     /// Stops resending the end of a local session to a queue, which has acknowledged it.
     pub fn end_acknowledged(&self, group: GroupId, session: SessionId) {
-        let Some((is_last, next)) = self.pending_ends.remove(group, session) else {
+        let Some(removal) = self.pending_ends.remove(group, session) else {
             return;
         };
-        if is_last {
-            self.forget(group);
+        if removal.was_last_of_queue {
+            self.remove_record_if_unused(group);
         }
-        next.into_iter()
-            .for_each(|group| self.end_session_in(group, session));
+        if let Some(next_queue) = removal.next_queue {
+            self.end_session_in(next_queue, session);
+        }
     }
 
     /// Ends a failed local session, which can no longer list its queues, in all queues that it
     /// watches.
     pub fn end_failed_session(&self, session: SessionId) {
         self.close_session(session);
-        let used: Vec<GroupId> = {
-            let groups = self.groups();
-            let used = groups
-                .iter()
-                .filter(|(_, entry)| entry.watchers.contains(&session));
-            used.map(|(group, _)| *group).collect()
-        };
-        self.end_session(used, session);
+        let watched_groups: Vec<GroupId> = self
+            .groups
+            .lock()
+            .iter()
+            .filter(|(_, entry)| entry.watchers.contains(&session))
+            .map(|(group, _)| *group)
+            .collect();
+        self.end_session(watched_groups, session);
     }
 
     /// Tells the sessions of this node that use the queue to close.
     pub fn close_sessions_of_queue(&self, group: GroupId, reason: &str) {
-        let groups = self.groups();
+        let groups = self.groups.lock();
         let Some(entry) = groups.get(&group) else {
             return;
         };
-        let sessions = self.sessions();
-        for watcher in &entry.watchers {
-            if let Some(mailbox) = sessions.get(&watcher.id) {
-                // The mailbox bound can be ignored: this message ends the session.
-                mailbox.force_send(SessionEvent::Close {
-                    reason: reason.into(),
-                });
-            }
-        }
+        // The mailbox bound can be ignored: this message ends the session.
+        self.force_send_to_watchers(&entry.watchers, || SessionEvent::Close {
+            reason: reason.into(),
+        });
     }
 }
 
@@ -273,21 +329,34 @@ mod tests {
             id: 1,
         };
         let window = WINDOW as u64;
-        (0..window).for_each(|group| ends.insert(group, session));
-        ends.lock()
+        for group in 0..window {
+            ends.insert(group, session);
+        }
+        ends.0
+            .lock()
             .waiting
             .insert(session, (window..100 * window).collect());
-        assert_eq!(ends.retry().1, []);
-        let next = ends.retry().1;
+        assert_eq!(ends.retry().to_begin, []);
+        let next = ends.retry().to_begin;
         assert_eq!(next.len(), WINDOW);
-        next.into_iter()
-            .for_each(|(group, session)| ends.insert(group, session));
+        for (group, session) in next {
+            ends.insert(group, session);
+        }
         assert_eq!(
             ends.remove(0, session),
-            Some((true, None)),
+            Some(Removal {
+                was_last_of_queue: true,
+                next_queue: None
+            }),
             "it has left the window"
         );
-        assert_eq!(ends.retry().1, []);
-        assert_eq!(ends.remove(window, session), Some((true, Some(2 * window))));
+        assert_eq!(ends.retry().to_begin, []);
+        assert_eq!(
+            ends.remove(window, session),
+            Some(Removal {
+                was_last_of_queue: true,
+                next_queue: Some(2 * window)
+            })
+        );
     }
 }

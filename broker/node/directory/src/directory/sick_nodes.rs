@@ -1,7 +1,6 @@
 //! The nodes whose disks are [sick](warren_cluster::disk_health), as they have said themselves.
 
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 
 use warren_cluster::NodeId;
 use warren_cluster::disk_health::Sickness;
@@ -13,11 +12,7 @@ impl Directory {
     /// The evidence against the node's disk. `None` if the disk is well, or the node cannot be
     /// reached.
     pub fn sickness(&self, node: NodeId) -> Option<Sickness> {
-        self.sick
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&node)
-            .copied()
+        self.sick.read().get(&node).copied()
     }
 
     /// Whether the node's disk hangs or is far slower than the majority's, so that the node should
@@ -28,7 +23,7 @@ impl Directory {
 
     /// The event that tells a group which nodes are sick now.
     pub fn sick_nodes_event(&self) -> Event {
-        let sick = self.sick.read().unwrap_or_else(PoisonError::into_inner);
+        let sick = self.sick.read();
         Event::SickNodes(sick.keys().copied().collect())
     }
 
@@ -42,7 +37,7 @@ impl Directory {
     /// Replaces the sick nodes, and tells the running replicas of each change. Returns the nodes
     /// that were sick before.
     pub fn set_sick_nodes(&self, nodes: BTreeMap<NodeId, Sickness>) -> BTreeMap<NodeId, Sickness> {
-        let mut sick = self.sick.write().unwrap_or_else(PoisonError::into_inner);
+        let mut sick = self.sick.write();
         let before = std::mem::replace(&mut *sick, nodes.clone());
         drop(sick);
 
@@ -51,7 +46,7 @@ impl Directory {
                 self.running.tell(|| Inbound::DrainChanged(*node));
                 // The sick node's threads may be blocked. The sessions then have to wake its
                 // dormant followers.
-                self.node_down(*node);
+                self.clear_leaderships_of(*node);
             }
         }
         for node in before.keys() {

@@ -20,7 +20,7 @@ impl Mailbox<Inbound> for Kept {
     }
 
     fn force_send(&self, message: Inbound) {
-        self.0.lock().expect("one thread").push(message);
+        self.0.lock().push(message);
     }
 }
 
@@ -74,13 +74,13 @@ fn bytes_that_wait_for_an_actor_are_bounded() {
     // Raft messages have their own budget, and control messages need none.
     assert_eq!(mailbox.offer(Inbound::raft(large.clone())), Ok(()));
     assert_eq!(mailbox.offer(Inbound::PeerLinkReset(2)), Ok(()));
-    kept.0.lock().expect("one thread").remove(0);
+    kept.0.lock().remove(0);
     assert_eq!(
         mailbox.offer(Inbound::batch(2, large)),
         Ok(()),
         "one was taken out"
     );
-    kept.0.lock().expect("one thread").clear();
+    kept.0.lock().clear();
     let huge = Bytes::from(vec![0; WAITING_BYTES_MAX + 1]);
     assert_eq!(
         mailbox.offer(Inbound::batch(2, huge)),
@@ -99,7 +99,7 @@ fn an_incarnation_counts_as_ended_until_it_is_back() {
     directory.marked_alive(2, 5, 0);
     assert!(!directory.has_ended(session(2, 5)) && directory.has_ended(session(2, 4)));
     assert_eq!(
-        directory.peer_is(2, PeerState::Dead { incarnation: 5 }),
+        directory.update_peer_state(2, PeerState::Dead { incarnation: 5 }),
         None
     );
     assert!(
@@ -107,7 +107,7 @@ fn an_incarnation_counts_as_ended_until_it_is_back() {
         "this node may be the one that is cut off"
     );
     assert_eq!(
-        directory.peer_is(2, PeerState::Up { incarnation: 6 }),
+        directory.update_peer_state(2, PeerState::Up { incarnation: 6 }),
         Some(5)
     );
     assert!(directory.has_ended(session(2, 5)) && !directory.has_ended(session(2, 6)));
@@ -123,7 +123,7 @@ fn a_leader_that_is_elected_again_is_announced_again() {
         }
 
         fn force_send(&self, _: SessionEvent) {
-            *self.0.lock().expect("one thread") += 1;
+            *self.0.lock() += 1;
         }
     }
     let directory = alone();
@@ -132,7 +132,7 @@ fn a_leader_that_is_elected_again_is_announced_again() {
     for (term, leader) in [(1, Some(2)), (1, Some(2)), (2, None), (2, Some(2))] {
         directory.leader_is(7, (0, term), leader);
     }
-    assert_eq!(*count.lock().expect("one thread"), 2);
+    assert_eq!(*count.lock(), 2);
 }
 
 #[test]
@@ -180,10 +180,10 @@ fn a_leader_counts_as_unknown_while_it_is_unreachable() {
     let watch = || directory.watch(7, session(1, 1));
     watch();
     directory.leader_is(7, (0, 1), Some(3));
-    directory.peer_is(2, PeerState::Unreachable { incarnation: 1 });
+    directory.update_peer_state(2, PeerState::Unreachable { incarnation: 1 });
     directory.leader_is(7, (0, 2), Some(2));
     assert!(matches!(watch(), Leader::Unknown));
-    directory.peer_is(2, PeerState::Up { incarnation: 1 });
+    directory.update_peer_state(2, PeerState::Up { incarnation: 1 });
     directory.leader_is(7, (0, 2), Some(2));
     assert!(matches!(watch(), Leader::Remote(2)));
 }

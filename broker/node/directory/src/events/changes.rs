@@ -21,146 +21,181 @@ pub enum Author {
     Broker,
     /// The request was given up before it was applied.
     Unknown,
+    /// A request of another node, which publishes the events itself.
     OtherNode,
 }
 
 /// Collects the metadata machine's effects until the catalog that has them is published.
 #[derive(Default)]
 pub struct Changes {
-    /// Those of the request that is being applied.
-    current: Vec<Effect>,
-    answered: Vec<(Author, Vec<Effect>)>,
+    /// The effects of the request that is being applied, whose author is not known yet.
+    unattributed: Vec<Effect>,
+    /// The effects of each answered request, with its author.
+    attributed: Vec<(Author, Vec<Effect>)>,
 }
 
 impl Changes {
+    /// Collects an effect. If this node publishes no events, only changed settings are kept, for
+    /// the console's history.
     pub fn add(&mut self, events: &Events, effect: &Effect) {
         if events.settings.is_enabled || matches!(effect, Effect::SettingChanged(_)) {
-            self.current.push(effect.clone());
+            self.unattributed.push(effect.clone());
         }
     }
 
-    /// Attributes the effects since the last call. `None`: they are old, because the node is still
-    /// catching up.
+    /// Attributes the effects that were added since the last call to `author`. With `None` they are
+    /// discarded: they are old, because the node is still catching up.
     pub fn attribute(&mut self, author: Option<Author>) {
-        let effects = std::mem::take(&mut self.current);
-        self.answered.extend(
-            author
-                .filter(|_| !effects.is_empty())
-                .map(|author| (author, effects)),
-        );
+        let effects = std::mem::take(&mut self.unattributed);
+        if let Some(author) = author
+            && !effects.is_empty()
+        {
+            self.attributed.push((author, effects));
+        }
     }
 
     /// Reports the events of the changes that have led from the catalog `before` to the published
     /// one.
     pub fn report(&mut self, events: &Events, before: &Catalog) {
         let after = &*events.view.catalog();
-        let mut searched = Searched::default();
-        for (author, effects) in std::mem::take(&mut self.answered) {
-            let author = match &author {
+        let mut compared = ComparedParts::default();
+        for (author, effects) in std::mem::take(&mut self.attributed) {
+            let author_name = match &author {
                 Author::User(name) => Some(name.as_str()),
                 Author::Broker => Some("rmq-internal"),
                 Author::Unknown => Some("unknown"),
                 Author::OtherNode => None,
             };
-            let mut reporter = Reporter {
+            let mut reporter = ChangeReporter {
                 events,
                 before,
                 after,
-                author,
-                searched: &mut searched,
+                author: author_name,
+                compared: &mut compared,
             };
-            effects.iter().for_each(|effect| reporter.effect(effect));
+            for effect in &effects {
+                reporter.report_effect(effect);
+            }
         }
     }
 }
 
-struct Reporter<'a> {
+/// Turns the effects of one request into events.
+struct ChangeReporter<'a> {
     events: &'a Events,
+    /// The previously published catalog.
     before: &'a Catalog,
+    /// The catalog that includes the request.
     after: &'a Catalog,
-    /// `None`: another node publishes the events.
+    /// Who has made the request; `None` if another node publishes its events.
     author: Option<&'a str>,
-    searched: &'a mut Searched,
+    compared: &'a mut ComparedParts,
 }
 
-/// The parts of the two catalogs whose differences were reported already.
+/// The parts of the old and the new catalog whose differences were reported already.
 #[derive(Default)]
-struct Searched {
+struct ComparedParts {
     nodes: bool,
     /// The policies of these vhosts' queues.
     policies: BTreeSet<VhostName>,
 }
 
-impl Reporter<'_> {
-    fn publish_table(&self, key: &str, fields: impl FnOnce() -> Table) {
+impl ChangeReporter<'_> {
+    /// Publishes an event with the author and the fields that `make_fields` returns, unless another
+    /// node publishes it.
+    fn publish_table(&self, key: &str, make_fields: impl FnOnce() -> Table) {
         let Some(author) = self.author else { return };
         self.events.publish(key, || {
-            let mut fields = fields();
+            let mut fields = make_fields();
             fields.insert(AUTHOR, author.to_owned());
             fields
         });
     }
 
+    /// Publishes an event with the author and the fields of a JSON `object`, unless another node
+    /// publishes it.
     fn publish(&self, key: &str, object: Json) {
         self.publish_table(key, || fields(object));
     }
 
-    fn effect(&mut self, effect: &Effect) {
-        let had_ended = |queue: &Queue| {
-            self.before
-                .queue_by_group(queue.group)
-                .is_some_and(|known| known.is_ended())
-        };
+    /// Reports the events that follow from one effect of the metadata's machine.
+    fn report_effect(&mut self, effect: &Effect) {
         match effect {
-            Effect::SettingChanged(change) => self.setting(change),
+            // Every node adds settings to its history, whoever publishes their events.
+            Effect::SettingChanged(change) => self.report_setting(change),
             _ if self.author.is_none() => {}
             Effect::QueueDeclared(queue) if queue.is_listed() => {
                 self.publish_table("queue.created", || self.queue_fields(queue));
             }
-            Effect::QueueDeleted(queue) if queue.is_listed() => self.queue_deleted(queue),
-            Effect::QueueConfigured(queue) if queue.is_ended() && !had_ended(queue) => {
-                self.queue_deleted(queue)
+            Effect::QueueDeleted(queue) if queue.is_listed() => self.report_queue_deleted(queue),
+            Effect::QueueConfigured(queue) if self.has_just_ended(queue) => {
+                self.report_queue_deleted(queue);
             }
             Effect::ExchangeDeclared(exchange) => {
-                self.publish_table("exchange.created", || exchange_fields(exchange))
+                self.publish_table("exchange.created", || exchange_fields(exchange));
             }
             Effect::ExchangeDeleted(exchange) => {
                 self.publish_table("exchange.deleted", || {
                     fields(json!({"vhost": exchange.vhost, "name": exchange.name}))
                 });
             }
-            Effect::BindingsDropped(all) if self.events.wants("binding.deleted") => {
-                all.iter()
-                    .for_each(|binding| self.binding("binding.deleted", binding));
-            }
-            Effect::NodeUp(process) => self.node("node.up", process.node),
-            Effect::NodeDown(process) => self.node("node.down", process.node),
-            Effect::NodesChanged if !std::mem::replace(&mut self.searched.nodes, true) => {
-                for (key, one, other) in [
-                    ("node.deleted", self.before, self.after),
-                    ("node.added", self.after, self.before),
-                ] {
-                    one.nodes()
-                        .filter(|(node, _)| other.node(*node).is_none())
-                        .for_each(|(node, _)| self.node(key, node));
+            Effect::BindingsDropped(bindings) if self.events.wants("binding.deleted") => {
+                for binding in bindings.iter() {
+                    self.report_binding("binding.deleted", binding);
                 }
             }
-            Effect::Bound { binding, .. } => self.binding("binding.created", binding),
-            Effect::Unbound { binding, .. } => self.binding("binding.deleted", binding),
+            Effect::NodeUp(process) => self.report_node("node.up", process.node),
+            Effect::NodeDown(process) => self.report_node("node.down", process.node),
+            Effect::NodesChanged => self.report_deleted_and_added_nodes(),
+            Effect::Bound { binding, .. } => self.report_binding("binding.created", binding),
+            Effect::Unbound { binding, .. } => self.report_binding("binding.deleted", binding),
             _ => {}
         }
     }
 
-    fn node(&self, key: &str, node: NodeId) {
-        let known = self.after.node(node).or_else(|| self.before.node(node));
-        self.publish(key, json!({"node": known.map(|node| &node.name)}));
+    /// Whether `queue` has been deleted since the previous catalog, and only stays until its
+    /// targets have its dead letters.
+    fn has_just_ended(&self, queue: &Queue) -> bool {
+        let previous = self.before.queue_by_group(queue.group);
+        let had_ended = previous.is_some_and(|previous| previous.is_ended());
+        queue.is_ended() && !had_ended
     }
 
+    /// Reports the nodes that only one of the two catalogs has, unless that was done already.
+    fn report_deleted_and_added_nodes(&mut self) {
+        if self.compared.nodes {
+            return;
+        }
+        self.compared.nodes = true;
+
+        for (node, _) in self.before.nodes() {
+            if self.after.node(node).is_none() {
+                self.report_node("node.deleted", node);
+            }
+        }
+        for (node, _) in self.after.nodes() {
+            if self.before.node(node).is_none() {
+                self.report_node("node.added", node);
+            }
+        }
+    }
+
+    /// Publishes the event `key` with the name of `node`.
+    fn report_node(&self, key: &str, node: NodeId) {
+        let record = self.after.node(node).or_else(|| self.before.node(node));
+        self.publish(key, json!({"node": record.map(|record| &record.name)}));
+    }
+
+    /// The fields of the event `queue.created`.
     fn queue_fields(&self, queue: &Queue) -> Table {
-        let name = |node| self.after.node(node).map_or("", |node| &node.name);
+        let node_name = |node| self.after.node(node).map_or("", |record| &record.name);
         let leader = queue
             .first_leader()
             .or_else(|| queue.nodes().first().copied());
+        let members: Vec<&str> = queue.nodes().iter().copied().map(node_name).collect();
+        let owner_pid = queue
+            .exclusive_owner
+            .map(|owner| pid(node_name(owner.node), owner, 0));
         let object = json!({
             "vhost": queue.vhost,
             "name": queue.name,
@@ -168,25 +203,20 @@ impl Reporter<'_> {
             "durable": queue.durable,
             "auto_delete": queue.auto_delete,
             "exclusive": queue.exclusive_owner.is_some(),
-            "owner_pid": queue.exclusive_owner.map(|owner| pid(name(owner.node), owner, 0)),
-            "leader": leader.map(name),
-            "members": Vec::from_iter(queue.nodes().iter().copied().map(name)),
+            "owner_pid": owner_pid,
+            "leader": leader.map(node_name),
+            "members": members,
         });
         fields_with(object, "arguments", queue.arguments.unpack())
     }
 
-    fn queue_deleted(&self, queue: &Queue) {
-        self.publish_table("queue.deleted", || fields(queue_name(queue)));
+    fn report_queue_deleted(&self, queue: &Queue) {
+        self.publish_table("queue.deleted", || fields(queue_identity(queue)));
     }
 
-    fn binding(&self, key: &str, binding: &Binding) {
-        let is_inbox = |catalog: &Catalog| match &binding.destination {
-            Destination::Queue(name) => catalog
-                .queue(&binding.vhost, name)
-                .is_some_and(|queue| queue.is_inbox()),
-            Destination::Exchange(_) => false,
-        };
-        if is_inbox(self.before) || is_inbox(self.after) {
+    /// Publishes the event `key` for a binding. The bindings of inboxes are internal, and get none.
+    fn report_binding(&self, key: &str, binding: &Binding) {
+        if leads_to_inbox(binding, self.before) || leads_to_inbox(binding, self.after) {
             return;
         }
         self.publish_table(key, || {
@@ -202,14 +232,13 @@ impl Reporter<'_> {
         });
     }
 
-    fn setting(&mut self, change: &Change) {
+    /// Reports a change of a vhost, user, permission, policy or parameter.
+    fn report_setting(&mut self, change: &Change) {
         let events = self.events;
         match change {
             Change::AddVhost(vhost) => {
-                events.summarize(
-                    "vhost",
-                    format!("Virtual host '{}' was created", vhost.name),
-                );
+                let summary = format!("Virtual host '{}' was created", vhost.name);
+                events.summarize("vhost", summary);
                 self.publish("vhost.created", vhost_fields(vhost));
             }
             Change::SetVhost(vhost) => self.publish("vhost.updated", vhost_fields(vhost)),
@@ -221,10 +250,8 @@ impl Reporter<'_> {
                 events.summarize("user", format!("User '{}' was created", user.name));
                 self.publish("user.created", json!({"name": user.name}));
                 if !user.tags.is_empty() {
-                    self.publish(
-                        "user.tags.set",
-                        json!({"name": user.name, "tags": user.tags}),
-                    );
+                    let object = json!({"name": user.name, "tags": user.tags});
+                    self.publish("user.tags.set", object);
                 }
             }
             Change::DeleteUser { name } => {
@@ -240,13 +267,13 @@ impl Reporter<'_> {
                 self.publish(key, json!({"name": name}));
             }
             Change::SetTags { name, tags } => {
-                self.publish("user.tags.set", json!({"name": name, "tags": tags}))
+                self.publish("user.tags.set", json!({"name": name, "tags": tags}));
             }
             Change::SetUserLimits { user, limits } => {
-                self.limits("user", ("username", user), limits)
+                self.report_limits("user", json!({"username": user}), limits);
             }
             Change::SetVhostLimits { vhost, limits } => {
-                self.limits("vhost", ("vhost", vhost), limits)
+                self.report_limits("vhost", json!({"vhost": vhost}), limits);
             }
             Change::SetPermissions(set) => self.publish("permission.created", json!(set)),
             Change::SetTopicPermission(set) => self.publish("topic.permission.created", json!(set)),
@@ -258,55 +285,16 @@ impl Reporter<'_> {
                 vhost,
                 exchange,
             } => {
-                self.publish(
-                    "topic.permission.deleted",
-                    json!({"user": user, "vhost": vhost, "exchange": exchange}),
-                );
+                let object = json!({"user": user, "vhost": vhost, "exchange": exchange});
+                self.publish("topic.permission.deleted", object);
             }
-            Change::SetPolicy(set) => {
-                events.summarize(
-                    "policy",
-                    format!(
-                        "{} was set",
-                        policy_title(&set.vhost, &set.name, set.operator)
-                    ),
-                );
-                if set.operator {
-                    self.parameter(
-                        &set.vhost,
-                        "operator_policy",
-                        &set.name,
-                        Some(policy_fields(set)),
-                    );
-                }
-                self.publish(
-                    "policy.set",
-                    merged(
-                        policy_fields(set),
-                        json!({"vhost": set.vhost, "name": set.name}),
-                    ),
-                );
-                self.policies_of_queues(&set.vhost);
-            }
+            Change::SetPolicy(policy) => self.report_policy_set(policy),
             Change::ClearPolicy {
                 vhost,
                 name,
                 operator,
             } => {
-                events.summarize(
-                    "policy",
-                    format!("{} was deleted", policy_title(vhost, name, *operator)),
-                );
-                if *operator {
-                    self.parameter(vhost, "operator_policy", name, None);
-                }
-                let key = if *operator {
-                    "operator.policy.cleared"
-                } else {
-                    "policy.cleared"
-                };
-                self.publish(key, json!({"vhost": vhost, "name": name}));
-                self.policies_of_queues(vhost);
+                self.report_policy_cleared(vhost, name, *operator);
             }
             Change::SetParameter(Parameter {
                 vhost,
@@ -315,23 +303,55 @@ impl Reporter<'_> {
                 value,
                 ..
             }) => {
-                self.parameter(
-                    vhost,
-                    component,
-                    name,
-                    Some(serde_json::from_str(value).unwrap_or_default()),
-                );
+                let value = serde_json::from_str(value).unwrap_or_default();
+                self.report_parameter(vhost, component, name, Some(value));
             }
             Change::ClearParameter {
                 vhost,
                 component,
                 name,
-            } => self.parameter(vhost, component, name, None),
+            } => {
+                self.report_parameter(vhost, component, name, None);
+            }
             _ => {}
         }
     }
 
-    fn parameter(&self, vhost: &str, component: &str, name: &str, value: Option<Json>) {
+    /// Reports a new or changed policy, and the queues that it affects. An operator policy is also
+    /// reported as a parameter.
+    fn report_policy_set(&mut self, policy: &SetPolicy) {
+        let title = policy_title(&policy.vhost, &policy.name, policy.operator);
+        self.events.summarize("policy", format!("{title} was set"));
+        if policy.operator {
+            let value = Some(policy_fields(policy));
+            self.report_parameter(&policy.vhost, "operator_policy", &policy.name, value);
+        }
+
+        let identity = json!({"vhost": policy.vhost, "name": policy.name});
+        self.publish("policy.set", merge_objects(policy_fields(policy), identity));
+        self.report_policies_of_queues(&policy.vhost);
+    }
+
+    /// Reports a deleted policy, and the queues that it affected. An operator policy is also
+    /// reported as a parameter.
+    fn report_policy_cleared(&mut self, vhost: &VhostName, name: &str, is_operator: bool) {
+        let title = policy_title(vhost, name, is_operator);
+        self.events
+            .summarize("policy", format!("{title} was deleted"));
+
+        let identity = json!({"vhost": vhost, "name": name});
+        if is_operator {
+            self.report_parameter(vhost, "operator_policy", name, None);
+            self.publish("operator.policy.cleared", identity);
+        } else {
+            self.publish("policy.cleared", identity);
+        }
+        self.report_policies_of_queues(vhost);
+    }
+
+    /// Reports that a parameter was set to `value`, or was cleared if that is `None`. A global
+    /// parameter has an empty `vhost`.
+    fn report_parameter(&self, vhost: &str, component: &str, name: &str, value: Option<Json>) {
         let key = if value.is_some() {
             "parameter.set"
         } else {
@@ -342,69 +362,83 @@ impl Reporter<'_> {
         } else {
             (Some(vhost), component)
         };
+        let object = json!({"vhost": vhost, "component": component, "name": name, "value": value});
+        self.publish(key, object);
+    }
+
+    /// Reports the new limits of a user or vhost. `kind` says which of the two it is, and `owner`
+    /// is a JSON object with the field that names it.
+    fn report_limits(&self, kind: &str, owner: Json, Limits(limits): &Limits) {
+        let action = if limits.is_empty() { "cleared" } else { "set" };
+        let identity = merge_objects(json!({"name": "limits"}), owner);
         self.publish(
-            key,
-            json!({"vhost": vhost, "component": component, "name": name, "value": value}),
+            &format!("{kind}.limits.{action}"),
+            merge_objects(json!(limits), identity),
         );
     }
 
-    fn limits(&self, kind: &str, (field, owner): (&str, &str), Limits(limits): &Limits) {
-        let key = format!(
-            "{kind}.limits.{}",
-            if limits.is_empty() { "cleared" } else { "set" }
-        );
-        self.publish(
-            &key,
-            merged(json!(limits), json!({"name": "limits", field: owner})),
-        );
-    }
+    /// Reports the vhost's queues to which other policies apply now, unless that was done already.
+    fn report_policies_of_queues(&mut self, vhost: &VhostName) {
+        const UPDATED: &str = "queue.policy.updated";
+        const CLEARED: &str = "queue.policy.cleared";
 
-    /// Reports the vhost's queues to which other policies apply now.
-    fn policies_of_queues(&mut self, vhost: &VhostName) {
-        let [updated, cleared] = ["queue.policy.updated", "queue.policy.cleared"];
-        let is_wanted =
-            self.author.is_some() && (self.events.wants(updated) || self.events.wants(cleared));
-        if !is_wanted || !self.searched.policies.insert(vhost.clone()) {
+        let is_wanted = self.events.wants(UPDATED) || self.events.wants(CLEARED);
+        if self.author.is_none() || !is_wanted {
             return;
         }
+        let is_first_comparison = self.compared.policies.insert(vhost.clone());
+        if !is_first_comparison {
+            return;
+        }
+
         for queue in self.after.queues(vhost) {
-            let old = self
-                .before
-                .queue_by_group(queue.group)
-                .map(|known| &known.policies);
-            let new = &queue.policies;
-            if old.is_none_or(|old| old.is_same(new)) {
+            let Some(previous) = self.before.queue_by_group(queue.group) else {
+                continue;
+            };
+            let policies = &queue.policies;
+            if previous.policies.is_same(policies) {
                 continue;
             }
-            match new.user.as_ref().or(new.operator.as_ref()) {
+            match policies.user.as_ref().or(policies.operator.as_ref()) {
                 Some(policy) => {
                     let effective = SetPolicy {
-                        definition: new.definition(),
+                        definition: policies.definition(),
                         ..policy.set.clone()
                     };
-                    self.publish(
-                        updated,
-                        merged(policy_fields(&effective), queue_name(queue)),
-                    );
+                    let object = merge_objects(policy_fields(&effective), queue_identity(queue));
+                    self.publish(UPDATED, object);
                 }
-                None => self.publish(cleared, queue_name(queue)),
+                None => self.publish(CLEARED, queue_identity(queue)),
             }
         }
     }
 }
 
-/// The fields of two JSON objects.
-fn merged(mut one: Json, other: Json) -> Json {
-    if let (Json::Object(one), Json::Object(other)) = (&mut one, other) {
-        one.extend(other);
+/// Whether the destination of `binding` is an inbox in `catalog`.
+fn leads_to_inbox(binding: &Binding, catalog: &Catalog) -> bool {
+    match &binding.destination {
+        Destination::Queue(name) => catalog
+            .queue(&binding.vhost, name)
+            .is_some_and(|queue| queue.is_inbox()),
+        Destination::Exchange(_) => false,
     }
-    one
 }
 
-fn queue_name(queue: &Queue) -> Json {
+/// Adds the fields of the JSON object `additions` to the JSON object `base`, and returns the
+/// result.
+fn merge_objects(mut base: Json, additions: Json) -> Json {
+    if let (Json::Object(base), Json::Object(additions)) = (&mut base, additions) {
+        base.extend(additions);
+    }
+    base
+}
+
+/// The fields by which an event names a queue.
+fn queue_identity(queue: &Queue) -> Json {
     json!({"vhost": queue.vhost, "name": queue.name, "type": queue.kind.module()})
 }
 
+/// The fields of the event `exchange.created`.
 fn exchange_fields(exchange: &Exchange) -> Table {
     let object = json!({
         "vhost": exchange.vhost,
@@ -418,27 +452,38 @@ fn exchange_fields(exchange: &Exchange) -> Table {
     fields_with(object, "arguments", exchange.arguments.unpack())
 }
 
+/// The fields of the events `vhost.created` and `vhost.updated`.
 fn vhost_fields(vhost: &DescribeVhost) -> Json {
+    let default_queue_type: &str = if vhost.default_queue_type.is_empty() {
+        "classic"
+    } else {
+        &vhost.default_queue_type
+    };
     json!({
         "name": vhost.name,
         "description": vhost.description,
         "tags": vhost.tags,
-        "default_queue_type": if vhost.default_queue_type.is_empty() { "classic" } else { &vhost.default_queue_type },
+        "default_queue_type": default_queue_type,
         "protected_from_deletion": vhost.is_protected,
     })
 }
 
-fn policy_fields(set: &SetPolicy) -> Json {
-    json!({"pattern": set.pattern, "apply-to": set.apply_to.name(), "priority": set.priority, "definition": set.definition})
+/// The fields by which an event describes what a policy applies to, and what it sets.
+fn policy_fields(policy: &SetPolicy) -> Json {
+    json!({
+        "pattern": policy.pattern,
+        "apply-to": policy.apply_to.name(),
+        "priority": policy.priority,
+        "definition": policy.definition,
+    })
 }
 
+/// The words by which the console's history names a policy.
 fn policy_title(vhost: &str, name: &str, is_operator: bool) -> String {
-    format!(
-        "{} '{name}' in virtual host '{vhost}'",
-        if is_operator {
-            "Operator policy"
-        } else {
-            "Policy"
-        }
-    )
+    let kind = if is_operator {
+        "Operator policy"
+    } else {
+        "Policy"
+    };
+    format!("{kind} '{name}' in virtual host '{vhost}'")
 }

@@ -102,8 +102,13 @@ fn a_full_backlog_drops_events_but_no_alarm_and_shows_the_gap() {
     });
     events.push(Event::new("alarm.set", 0, large()));
     assert!(events.take_gap() && !events.take_gap());
-    let keys =
-        |is_alarmed| Vec::from_iter(events.take(is_alarmed).into_iter().map(|event| event.key));
+    let keys = |is_alarmed| -> Vec<String> {
+        events
+            .take(is_alarmed)
+            .into_iter()
+            .map(|event| event.key)
+            .collect()
+    };
     assert_eq!(keys(true), ["alarm.set"]);
     assert_eq!(keys(false), ["queue.created"; 2]);
     assert!(events.is_empty());

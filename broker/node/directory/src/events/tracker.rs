@@ -10,10 +10,12 @@
 //! once.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use serde_json::json;
 use warren_machines::metadata::{Catalog, Change, NodeIncarnation, TrackedConnection};
 use warren_model::types::{ShortStr, Table};
+use warren_proto::NodeId;
 use warren_proto::record::SessionId;
 
 use super::{CONNECTION_CLOSED, Event, Transition, count_dropped, fields_with, pid};
@@ -22,17 +24,18 @@ use super::{CONNECTION_CLOSED, Event, Transition, count_dropped, fields_with, pi
 /// other change.
 const CHANGE_LEN_MAX: usize = 512;
 
-/// One node's part in the tracking. A core: its shell performs [`Round`]s, one after the other.
+/// This node's part in tracking connections. It does no IO: it plans [`Round`]s, which its shell
+/// performs one after the other.
 #[derive(Debug)]
 pub struct Tracker {
     process: NodeIncarnation,
     /// The connections whose end this node has published, by the sequence numbers of the publishes.
     unconfirmed: BTreeMap<u64, SessionId>,
-    /// Those whose end is confirmed. The next round removes them.
+    /// The connections whose end is confirmed. The next round removes them from the metadata.
     finished: Vec<SessionId>,
 }
 
-/// What a round begins with.
+/// What the [`Tracker`] needs to know to plan a round.
 pub struct Facts<'a> {
     pub catalog: &'a Catalog,
     pub now_ms: u64,
@@ -50,7 +53,8 @@ pub struct Facts<'a> {
     pub events: Vec<Event>,
 }
 
-/// The shell has all `changes` applied, and then publishes the `events`.
+/// One batch of the tracker's work. The shell first has all `changes` applied to the metadata, and
+/// then publishes the `events`.
 #[derive(Debug, Default)]
 pub struct Round {
     pub changes: Vec<Change>,
@@ -66,139 +70,161 @@ impl Tracker {
         }
     }
 
+    /// Plans the next round: which connections the metadata must begin or cease to track, and which
+    /// events to publish. Those include the missing ends of tracked connections.
     pub fn plan(&mut self, facts: Facts<'_>) -> Round {
-        let Facts {
-            catalog,
-            now_ms,
-            is_bound,
-            leads,
-            mut ended,
-            open: mut added,
-            mut events,
-        } = facts;
-        if !is_bound {
-            ended = catalog.tracked_sessions(self.process).collect();
+        let catalog = facts.catalog;
+        let mut unreported_ends = self.find_unreported_ends(&facts);
+        let mut added = facts.open;
+
+        let mut events = Vec::with_capacity(facts.events.len());
+        for event in facts.events {
+            match &event.transition {
+                Some(Transition::Opened(session, _)) if catalog.is_given_up(*session) => {
+                    // Another node may have reported the connection's end already.
+                    count_dropped("cut_off", 1);
+                    continue;
+                }
+                Some(Transition::Opened(session, connection)) => {
+                    added.push((*session, TrackedConnection::clone(connection)));
+                }
+                Some(Transition::Closed(session)) => {
+                    unreported_ends.remove(session);
+                }
+                None => {}
+            }
+            events.push(event);
         }
-        ended.extend(catalog.given_up_sessions().take_while(|_| leads));
-        let mut unreported = BTreeSet::from_iter(ended);
-        if !unreported.is_empty() {
-            self.unconfirmed
-                .values()
-                .chain(&self.finished)
-                .for_each(|session| _ = unreported.remove(session));
+
+        if facts.is_bound {
+            added.retain(|(session, _)| catalog.tracked_connection(*session).is_none());
+        } else {
+            added.clear();
         }
-        events.retain(|event| match &event.transition {
-            // Another node may have reported its end already.
-            Some(Transition::Opened(session, _)) if catalog.is_given_up(*session) => {
-                count_dropped("cut_off", 1);
-                false
-            }
-            Some(Transition::Opened(session, connection)) => {
-                added.push((*session, TrackedConnection::clone(connection)));
-                true
-            }
-            Some(Transition::Closed(session)) => {
-                unreported.remove(session);
-                true
-            }
-            None => true,
-        });
-        added.retain(|(session, _)| is_bound && catalog.tracked_connection(*session).is_none());
+
         let mut removed = std::mem::take(&mut self.finished);
         removed.retain(|session| catalog.tracked_connection(*session).is_some());
-        for session in unreported {
-            match catalog.tracked_connection(session).filter(|_| is_bound) {
-                Some(connection) => events.push(closed(catalog, session, connection, now_ms)),
-                None => removed.push(session),
+        for session in unreported_ends {
+            if facts.is_bound
+                && let Some(connection) = catalog.tracked_connection(session)
+            {
+                events.push(closed_event(catalog, session, connection, facts.now_ms));
+            } else {
+                removed.push(session);
             }
         }
-        let track = |added: &[_], removed: &[_]| Change::TrackConnections {
-            added: added.into(),
-            removed: removed.into(),
-        };
-        let mut added = added.chunks(CHANGE_LEN_MAX);
-        let mut removed = removed.chunks(CHANGE_LEN_MAX);
-        let changes = std::iter::from_fn(|| match (added.next(), removed.next()) {
-            (None, None) => None,
-            (added, removed) => Some(track(
-                added.unwrap_or_default(),
-                removed.unwrap_or_default(),
-            )),
-        });
+
         Round {
-            changes: changes.collect(),
+            changes: tracking_changes(&added, &removed),
             events,
         }
     }
 
-    /// The event was published with this sequence number.
+    /// The tracked connections that this node must finish with, and whose end it has not published.
+    /// If no queue is bound for the ends, that includes those that are still open.
+    fn find_unreported_ends(&self, facts: &Facts<'_>) -> BTreeSet<SessionId> {
+        let mut sessions: BTreeSet<SessionId> = if facts.is_bound {
+            facts.ended.iter().copied().collect()
+        } else {
+            facts.catalog.tracked_sessions(self.process).collect()
+        };
+        if facts.leads {
+            sessions.extend(facts.catalog.given_up_sessions());
+        }
+
+        if !sessions.is_empty() {
+            for session in self.unconfirmed.values().chain(&self.finished) {
+                sessions.remove(session);
+            }
+        }
+        sessions
+    }
+
+    /// Notes that `event` was published with the sequence number `number`.
     pub fn on_published(&mut self, event: &Event, number: u64) {
         if let Some(Transition::Closed(session)) = event.transition {
             self.unconfirmed.insert(number, session);
         }
     }
 
-    /// The publishes with these numbers are confirmed, or are given up for good.
-    pub fn on_confirmed(&mut self, numbers: std::ops::RangeInclusive<u64>) {
-        self.finished.extend(
-            self.unconfirmed
-                .extract_if(numbers, |_, _| true)
-                .map(|(_, session)| session),
-        );
+    /// Notes that the publishes with these sequence numbers are confirmed, or are given up for
+    /// good.
+    pub fn on_confirmed(&mut self, numbers: RangeInclusive<u64>) {
+        for (_, session) in self.unconfirmed.extract_if(numbers, |_, _| true) {
+            self.finished.push(session);
+        }
     }
 
-    /// These publishes may be lost. The ends among them are reported again.
-    pub fn on_lost(&mut self, numbers: std::ops::RangeInclusive<u64>) {
+    /// Notes that the publishes with these sequence numbers may be lost. The ends of connections
+    /// among them are reported again.
+    pub fn on_lost(&mut self, numbers: RangeInclusive<u64>) {
         self.unconfirmed
-            .extract_if(numbers, |_, _| true)
-            .for_each(drop);
+            .retain(|number, _| !numbers.contains(number));
     }
 }
 
-/// The end of a connection, by what the metadata know of it.
-fn closed(
+/// The metadata changes that begin to track the connections `added`, and cease to track those
+/// `removed`. Each has at most [`CHANGE_LEN_MAX`] of either.
+fn tracking_changes(
+    added: &[(SessionId, TrackedConnection)],
+    removed: &[SessionId],
+) -> Vec<Change> {
+    let change_count = added.len().max(removed.len()).div_ceil(CHANGE_LEN_MAX);
+    let mut added_chunks = added.chunks(CHANGE_LEN_MAX);
+    let mut removed_chunks = removed.chunks(CHANGE_LEN_MAX);
+
+    let mut changes = Vec::with_capacity(change_count);
+    for _ in 0..change_count {
+        changes.push(Change::TrackConnections {
+            added: added_chunks.next().unwrap_or_default().into(),
+            removed: removed_chunks.next().unwrap_or_default().into(),
+        });
+    }
+    changes
+}
+
+/// Builds the event `connection.closed` from what the metadata know of the connection.
+fn closed_event(
     catalog: &Catalog,
     session: SessionId,
     connection: &TrackedConnection,
     now_ms: u64,
 ) -> Event {
-    let TrackedConnection {
-        name,
-        user,
-        vhost,
-        properties,
-    } = connection;
-    let forgotten = || {
-        catalog
-            .forgotten()
-            .find(|(node, _)| *node == session.node)
-            .map(|(_, node)| &*node.name)
-    };
-    let node = catalog
-        .node(session.node)
-        .map(|node| &*node.name)
-        .or_else(forgotten)
-        .unwrap_or_default();
+    let node = node_name(catalog, session.node);
+    let user_provided_name = connection
+        .properties
+        .iter()
+        .find(|(key, _)| key == "connection_name")
+        .map(|(_, name)| name);
     let object = json!({
-        "name": name,
+        "name": connection.name,
         "node": node,
         "pid": pid(node, session, 0),
-        "user": user,
-        "vhost": vhost,
-        "user_provided_name": properties.iter().find(|(key, _)| key == "connection_name").map(|(_, name)| name),
+        "user": connection.user,
+        "vhost": connection.vhost,
+        "user_provided_name": user_provided_name,
         "node_down": catalog.is_given_up(session).then_some(true),
     });
-    let properties: Table = properties
+    let properties: Table = connection
+        .properties
         .iter()
         .map(|(key, value)| (ShortStr::cut(key), value.clone().into()))
         .collect();
-    let event = Event::new(
-        CONNECTION_CLOSED,
-        now_ms,
-        fields_with(object, "client_properties", properties),
-    );
+
+    let fields = fields_with(object, "client_properties", properties);
     Event {
         transition: Some(Transition::Closed(session)),
-        ..event
+        ..Event::new(CONNECTION_CLOSED, now_ms, fields)
+    }
+}
+
+/// The name of a present or removed node; empty if the metadata do not know it.
+fn node_name(catalog: &Catalog, node: NodeId) -> &str {
+    if let Some(record) = catalog.node(node) {
+        return &record.name;
+    }
+    match catalog.forgotten().find(|(id, _)| *id == node) {
+        Some((_, record)) => &record.name,
+        None => "",
     }
 }

@@ -7,18 +7,19 @@ use serde::{Deserialize, Serialize};
 use warren_machines::metadata::Catalog;
 use warren_model::name::{ExchangeName, VhostName};
 
-use super::history::TimeSeries;
+use super::history::{Retention, TimeSeries};
 use super::items::{Items, NodeQuota};
 use super::metrics::{
     Churn, ClientGauges, ExchangeMessages, Logins, Messages, MetricGroup, Traffic,
 };
-use super::session::{SessionReport, Tally};
+use super::session::{ChannelReport, SessionReport, Tally};
 
 /// How many login sources are counted separately. All further ones share one entry per protocol.
 const SOURCES_MAX: usize = 1_000;
 
-/// On a node with more connections, each device only has counters and rates. Its history and its
-/// counts by exchange and queue would take half as much memory as all the rest of it.
+/// The number of connections on a node above which each device only has counters and rates. Its
+/// history and its counts by exchange and queue would take half as much memory as all the rest of
+/// its connection.
 const DETAILED_MAX: usize = 1_000;
 
 /// Statistics of this node's client connections.
@@ -29,7 +30,7 @@ pub(super) struct Clients {
     pub(super) exchanges: FxHashMap<(VhostName, ExchangeName), TimeSeries<ExchangeMessages>>,
     pub(super) vhosts: FxHashMap<VhostName, Vhost>,
     pub(super) all: Sum,
-    /// By the protocols' labels.
+    /// The totals of each protocol, by its label.
     pub(super) protocols: BTreeMap<&'static str, ProtocolTotals>,
     pub(super) logins: BTreeMap<LoginSource, Logins>,
     /// Limits how many message counters per exchange, route or queue this node keeps, over all
@@ -53,20 +54,67 @@ pub struct LoginSource {
     pub user: String,
 }
 
+/// The statistics of one open connection.
 #[derive(Debug, Default)]
 pub(super) struct Connection {
     /// The client's IP address.
     pub(super) address: String,
     protocol: &'static str,
-    /// See [`DETAILED_MAX`].
-    is_brief: bool,
+    /// Whether the connection keeps a history. Devices do not, above [`DETAILED_MAX`] connections.
+    retention: Retention,
+    /// Empty until the client has logged in.
     pub(super) vhost: VhostName,
     pub(super) traffic: TimeSeries<Traffic>,
-    /// Boxed, because a tree's node has room for eleven.
+    /// The open channels, by number. They are boxed, because a B-tree node always has room for
+    /// eleven values.
     pub(super) channels: BTreeMap<u16, Box<Channel>>,
     pub(super) gauges: ClientGauges,
 }
 
+impl Connection {
+    /// Adds the counts of the open channels in `reports`, and forgets all other channels. Returns
+    /// the sum of the open channels' gauges.
+    fn update_channels(
+        &mut self,
+        reports: &[ChannelReport],
+        quota: &mut NodeQuota,
+    ) -> ClientGauges {
+        let now_ms = crate::clock::wall_ms();
+        let mut gauges = ClientGauges::default();
+        let mut unreported = std::mem::take(&mut self.channels);
+        for report in reports {
+            gauges.add(&report.gauges);
+            let mut channel = unreported.remove(&report.id.number).unwrap_or_default();
+            if channel.opening != report.id.opening {
+                // A new channel has reused the number.
+                quota.release(&channel.items);
+                *channel = Channel {
+                    opening: report.id.opening,
+                    ..Channel::default()
+                };
+            }
+
+            if self.retention == Retention::History {
+                for (item, counts) in report.items.iter() {
+                    channel.items.count(item, counts, quota);
+                }
+            }
+            if report.messages != Messages::default() || channel.gauges != report.gauges {
+                channel.changed_ms = now_ms;
+            }
+            channel.messages.now.add(&report.messages);
+            channel.gauges = report.gauges;
+            self.channels.insert(report.id.number, channel);
+        }
+
+        for closed_channel in unreported.values() {
+            quota.release(&closed_channel.items);
+        }
+        gauges
+    }
+}
+
+/// The statistics of one open channel.
 #[derive(Debug, Default)]
 pub(super) struct Channel {
     /// Distinguishes successive channels that reuse the same channel number.
@@ -78,12 +126,31 @@ pub(super) struct Channel {
     pub(super) gauges: ClientGauges,
 }
 
+/// The totals of one vhost's connections on this node.
 #[derive(Debug, Default)]
 pub(super) struct Vhost {
     /// Publishes by exchange and queue, including those of closed channels.
     pub(super) routes: Items,
     pub(super) messages: TimeSeries<Messages>,
     pub(super) traffic: TimeSeries<Traffic>,
+}
+
+impl Vhost {
+    /// Adds a connection's report. The vhost has counted `counted_traffic` for that connection so
+    /// far.
+    fn add_report(
+        &mut self,
+        report: &SessionReport,
+        counted_traffic: &Traffic,
+        quota: &mut NodeQuota,
+    ) {
+        self.messages.now.add(&report.tally.messages);
+        self.traffic.now.replace(counted_traffic, &report.traffic);
+        self.routes.count_routes(&report.ended_routes, quota);
+        for channel in &report.channels {
+            self.routes.count_routes(&channel.items, quota);
+        }
+    }
 }
 
 /// Totals over all connections since the node started.
@@ -97,94 +164,72 @@ pub(super) struct Sum {
 }
 
 impl Clients {
+    /// Adds a connection's report to its own statistics, and to those of its vhost, its exchanges,
+    /// its protocol and the node. Ignores the report of a connection that is not open.
     pub(super) fn report(&mut self, session: u64, report: SessionReport) {
-        let is_brief = report.is_device && self.connections.len() > DETAILED_MAX;
+        let connection_count = self.connections.len();
         let Some(connection) = self.connections.get_mut(&session) else {
             return;
         };
-        let all = &mut self.all;
+        connection.protocol = report.protocol;
+        connection.retention = if report.is_device && connection_count > DETAILED_MAX {
+            Retention::RatesOnly
+        } else {
+            Retention::History
+        };
+
         let old_traffic = std::mem::replace(&mut connection.traffic.now, report.traffic);
-        all.messages.now.add(&report.tally.messages);
-        all.traffic.now.replace(&old_traffic, &report.traffic);
-        all.churn.now.add(&report.churn);
+        self.all.messages.now.add(&report.tally.messages);
+        self.all.traffic.now.replace(&old_traffic, &report.traffic);
+        self.all.churn.now.add(&report.churn);
+
         let mut gauges = ClientGauges {
             send_pend: report.send_pend,
             ..ClientGauges::default()
         };
-        if !report.vhost.is_empty() {
+        let is_logged_in = !report.vhost.is_empty();
+        if is_logged_in {
             gauges.connections = 1;
-            let is_first = connection.vhost.is_empty();
-            all.churn.now.connection_created += u64::from(is_first);
+            let mut counted_traffic = old_traffic;
+            let has_just_logged_in = connection.vhost.is_empty();
+            if has_just_logged_in {
+                self.all.churn.now.connection_created += 1;
+                // Traffic from before connection.open also counts for the vhost.
+                counted_traffic = Traffic::default();
+            }
+
             let vhost = self.vhosts.entry(report.vhost.clone()).or_default();
-            // Traffic from before connection.open also counts for the vhost.
-            let before = if is_first {
-                Traffic::default()
-            } else {
-                old_traffic
-            };
-            vhost.messages.now.add(&report.tally.messages);
-            vhost.traffic.now.replace(&before, &report.traffic);
-            vhost
-                .routes
-                .count_routes(&report.ended_routes, &mut self.quota);
-            for channel in &report.channels {
-                vhost.routes.count_routes(&channel.items, &mut self.quota);
-            }
-            for (name, counted) in report.exchanges {
-                self.exchanges
+            vhost.add_report(&report, &counted_traffic, &mut self.quota);
+            for (name, counts) in report.exchanges {
+                let exchange = self
+                    .exchanges
                     .entry((report.vhost.clone(), name))
-                    .or_default()
-                    .now
-                    .add(&counted);
+                    .or_default();
+                exchange.now.add(&counts);
             }
         }
-        let now_ms = crate::clock::wall_ms();
-        let mut known = std::mem::take(&mut connection.channels);
-        for reported in report.channels {
-            gauges.add(&reported.gauges);
-            let mut channel = known.remove(&reported.id.number).unwrap_or_default();
-            if channel.opening != reported.id.opening {
-                self.quota.release(&channel.items);
-                *channel = Channel {
-                    opening: reported.id.opening,
-                    ..Channel::default()
-                };
-            }
-            for (item, counted) in reported.items.iter().filter(|_| !is_brief) {
-                channel.items.count(item, counted, &mut self.quota);
-            }
-            if reported.messages != Messages::default() || channel.gauges != reported.gauges {
-                channel.changed_ms = now_ms;
-            }
-            channel.messages.now.add(&reported.messages);
-            channel.gauges = reported.gauges;
-            connection.channels.insert(reported.id.number, channel);
-        }
-        known
-            .values()
-            .for_each(|closed| self.quota.release(&closed.items));
-        let of_protocol = self.protocols.entry(report.protocol).or_default();
-        of_protocol.tally.add(&report.tally);
-        of_protocol.gauges.replace(&connection.gauges, &gauges);
-        all.gauges.replace(&connection.gauges, &gauges);
-        connection.protocol = report.protocol;
-        connection.is_brief = is_brief;
+        let channel_gauges = connection.update_channels(&report.channels, &mut self.quota);
+        gauges.add(&channel_gauges);
+
+        let protocol = self.protocols.entry(report.protocol).or_default();
+        protocol.tally.add(&report.tally);
+        protocol.gauges.replace(&connection.gauges, &gauges);
+        self.all.gauges.replace(&connection.gauges, &gauges);
         connection.gauges = gauges;
         connection.vhost = report.vhost;
+
         if report.logins != Logins::default() {
-            let address = connection.address.clone();
-            let user = report.user.to_string();
-            self.count_logins(
-                LoginSource {
-                    protocol: report.protocol.to_owned(),
-                    address,
-                    user,
-                },
-                &report.logins,
-            );
+            let source = LoginSource {
+                protocol: report.protocol.to_owned(),
+                address: connection.address.clone(),
+                user: report.user.to_string(),
+            };
+            self.count_logins(source, &report.logins);
         }
     }
 
+    /// Adds login attempts from `source`. Beyond [`SOURCES_MAX`] sources, new ones are only counted
+    /// by their protocol.
     pub(super) fn count_logins(&mut self, mut source: LoginSource, logins: &Logins) {
         if self.logins.len() >= SOURCES_MAX && !self.logins.contains_key(&source) {
             source = LoginSource {
@@ -195,14 +240,14 @@ impl Clients {
         self.logins.entry(source).or_default().add(logins);
     }
 
+    /// Forgets a closed connection, and subtracts its gauges from the totals.
     pub(super) fn close(&mut self, session: u64) {
         let Some(connection) = self.connections.remove(&session) else {
             return;
         };
-        connection
-            .channels
-            .values()
-            .for_each(|channel| self.quota.release(&channel.items));
+        for channel in connection.channels.values() {
+            self.quota.release(&channel.items);
+        }
         self.all.churn.now.connection_closed += connection.gauges.connections;
         self.all
             .gauges
@@ -220,9 +265,9 @@ impl Clients {
         self.all.traffic.sample(tick);
         self.all.churn.sample(tick);
         for connection in self.connections.values_mut() {
-            connection.traffic.sample_as(tick, connection.is_brief);
+            connection.traffic.sample_as(tick, connection.retention);
             for channel in connection.channels.values_mut() {
-                channel.messages.sample_as(tick, connection.is_brief);
+                channel.messages.sample_as(tick, connection.retention);
                 channel
                     .items
                     .prune(&connection.vhost, catalog, &mut self.quota);

@@ -17,37 +17,78 @@ const SAMPLES_MAX: u64 = 500;
 const LIST_SAMPLES_MAX: u64 = 20_000;
 
 /// One resolution of the history: a ring buffer in which each slot holds a value's delta over
-/// `ticks` ticks.
-struct Level {
-    ticks: u64,
-    /// The offset of this resolution's slots in [`Ring`].
-    from: usize,
-    len: usize,
+/// `ticks_per_slot` ticks.
+struct Resolution {
+    ticks_per_slot: u64,
+    /// The position of this resolution's first slot in [`Ring`].
+    offset: usize,
+    slot_count: u64,
 }
 
-/// The resolutions of the history. With a tick of 5 s, they cover five minutes, one hour and one
-/// day.
-const LEVELS: [Level; 3] = [
-    Level {
-        ticks: 1,
-        from: 0,
-        len: 60,
+impl Resolution {
+    /// The number of the time slot that contains `tick`, counted from 1970.
+    fn slot_of(&self, tick: u64) -> u64 {
+        tick / self.ticks_per_slot
+    }
+
+    /// Where in a [`Ring`] the time slot with the number `slot` is stored.
+    fn position(&self, slot: u64) -> usize {
+        self.offset + (slot % self.slot_count) as usize
+    }
+
+    /// Whether, at `now_tick`, this resolution still has all slots after that of `past_tick`.
+    fn reaches_back_to(&self, past_tick: u64, now_tick: u64) -> bool {
+        self.slot_of(now_tick) <= self.slot_of(past_tick) + self.slot_count
+    }
+
+    /// Adds `change` to the slot of `tick`. First clears the slots that have begun since
+    /// `previous_tick`, because they hold data from the ring's previous cycle.
+    fn record(&self, ring: &mut Ring, change: f32, previous_tick: u64, tick: u64) {
+        let slot = self.slot_of(tick);
+        let new_slots = slot.saturating_sub(self.slot_of(previous_tick));
+        for back in 0..new_slots.min(self.slot_count) {
+            ring[self.position(slot - back)] = 0.0;
+        }
+        ring[self.position(slot)] += change;
+    }
+}
+
+/// The resolutions of the history, the finest first. With a tick of 5 s, they cover five minutes,
+/// one hour and one day.
+const RESOLUTIONS: [Resolution; 3] = [
+    Resolution {
+        ticks_per_slot: 1,
+        offset: 0,
+        slot_count: 60,
     },
-    Level {
-        ticks: 12,
-        from: 60,
-        len: 60,
+    Resolution {
+        ticks_per_slot: 12,
+        offset: 60,
+        slot_count: 60,
     },
-    Level {
-        ticks: 360,
-        from: 120,
-        len: 48,
+    Resolution {
+        ticks_per_slot: 360,
+        offset: 120,
+        slot_count: 48,
     },
 ];
 
+/// The number of slots of all [`RESOLUTIONS`] together.
+const RING_LEN: usize = 168;
+
 /// The history of one counter or gauge: its change per time slot, at each resolution. `f32` is
 /// exact for message counts and close enough for bytes.
-type Ring = [f32; 168];
+type Ring = [f32; RING_LEN];
+
+/// How much of its past a [`TimeSeries`] keeps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Retention {
+    /// Samples at all resolutions.
+    #[default]
+    History,
+    /// Only the latest change, which is what the rates need. This saves memory.
+    RatesOnly,
+}
 
 /// The time of a sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,26 +113,29 @@ impl Clock {
 /// A group of counters or gauges with their history.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TimeSeries<T> {
+    /// The current values.
     pub(super) now: T,
-    /// The values at the tick `last`.
+    /// The values at `changed_tick`.
     sampled: T,
-    last: u64,
+    /// The tick of the last sample in which something had changed.
+    changed_tick: u64,
     /// One entry per field of `T`, or empty before the first change. A ring is allocated when its
     /// field first changes.
     rings: Vec<Option<Box<Ring>>>,
-    /// In place of the rings: each field's change at the tick `last`.
-    changes: Box<[f32]>,
+    /// Each field's change at `changed_tick`, if the series keeps no rings.
+    latest_changes: Box<[f32]>,
 }
 
+/// The signed difference from `old` to `new`.
 #[expect(clippy::cast_precision_loss, reason = "see `Ring`")]
-fn change(old: u64, new: u64) -> f32 {
+fn difference(old: u64, new: u64) -> f32 {
     new.wrapping_sub(old).cast_signed() as f32
 }
 
 impl<T: MetricGroup> TimeSeries<T> {
     /// The tick of the last sample in which something had changed; 0 if there was none.
-    pub(super) fn changed(&self) -> u64 {
-        self.last
+    pub(super) fn changed_tick(&self) -> u64 {
+        self.changed_tick
     }
 
     /// Starts with `now` as the baseline, so that these values do not count as a change.
@@ -103,102 +147,107 @@ impl<T: MetricGroup> TimeSeries<T> {
         }
     }
 
-    /// Like [`TimeSeries::sample`]. If it `is_brief`, it forgets the history and keeps only what
-    /// the rates need.
-    pub(super) fn sample_as(&mut self, tick: u64, is_brief: bool) {
-        if !is_brief {
-            self.sample(tick);
-        } else if self.now != self.sampled {
-            self.changes = (0..T::NAMES.len())
-                .map(|index| change(self.sampled.at(index), self.now.at(index)))
-                .collect();
-            self.sampled = self.now;
-            self.last = tick;
-            self.rings = Vec::new();
-        } else {
-            self.rings = Vec::new();
+    /// Records the deltas since the last sample, and keeps as much of the past as `retention` says.
+    pub(super) fn sample_as(&mut self, tick: u64, retention: Retention) {
+        match retention {
+            Retention::History => self.sample(tick),
+            Retention::RatesOnly => self.sample_rates_only(tick),
         }
     }
 
-    /// Records the deltas since the last sample.
+    /// Forgets the history, and records only the deltas since the last sample.
+    fn sample_rates_only(&mut self, tick: u64) {
+        self.rings = Vec::new();
+        if self.now == self.sampled {
+            return;
+        }
+        self.latest_changes = (0..T::NAMES.len())
+            .map(|index| difference(self.sampled.at(index), self.now.at(index)))
+            .collect();
+        self.sampled = self.now;
+        self.changed_tick = tick;
+    }
+
+    /// Adds the deltas since the last sample to the history.
     pub(super) fn sample(&mut self, tick: u64) {
         if self.now == self.sampled {
             return;
         }
-        let last = std::mem::replace(&mut self.last, tick);
         self.rings.resize_with(T::NAMES.len(), || None);
         for (index, ring) in self.rings.iter_mut().enumerate() {
-            let change = change(self.sampled.at(index), self.now.at(index));
+            let change = difference(self.sampled.at(index), self.now.at(index));
             if ring.is_none() && change == 0.0 {
                 continue;
             }
-            let ring = ring.get_or_insert_with(|| Box::new([0.0; 168]));
-            for level in &LEVELS {
-                let slots = &mut ring[level.from..level.from + level.len];
-                let slot = tick / level.ticks;
-                let passed = (slot - (last / level.ticks).min(slot)).min(level.len as u64);
-                for back in 0..passed {
-                    slots[((slot - back) % level.len as u64) as usize] = 0.0;
-                }
-                slots[(slot % level.len as u64) as usize] += change;
+            let ring = ring.get_or_insert_with(|| Box::new([0.0; RING_LEN]));
+            for resolution in &RESOLUTIONS {
+                resolution.record(ring, change, self.changed_tick, tick);
             }
         }
         self.sampled = self.now;
-        self.changes = Box::default();
+        self.changed_tick = tick;
+        self.latest_changes = Box::default();
     }
 
-    /// How much the statistic at `index` has changed between the time `tick` and the last sample.
-    fn since(&self, index: usize, tick: u64, now: u64) -> f64 {
+    /// How much the statistic at `index` has changed between `past_tick` and the last sample.
+    fn change_since(&self, index: usize, past_tick: u64, now_tick: u64) -> f64 {
         let Some(Some(ring)) = self.rings.get(index) else {
-            return self
-                .changes
-                .get(index)
-                .filter(|_| tick < self.last)
-                .map_or(0.0, |change| f64::from(*change));
+            return match self.latest_changes.get(index) {
+                Some(change) if past_tick < self.changed_tick => f64::from(*change),
+                _ => 0.0,
+            };
         };
-        // Use the finest resolution that reaches back to `tick`.
-        let reaches = |level: &&Level| now / level.ticks <= tick / level.ticks + level.len as u64;
-        let level = LEVELS.iter().find(reaches).unwrap_or(&LEVELS[2]);
-        let first =
-            (tick / level.ticks + 1).max((now / level.ticks + 1).saturating_sub(level.len as u64));
+
+        let [.., coarsest] = &RESOLUTIONS;
+        let resolution = RESOLUTIONS
+            .iter()
+            .find(|resolution| resolution.reaches_back_to(past_tick, now_tick))
+            .unwrap_or(coarsest);
+        let oldest_kept_slot =
+            (resolution.slot_of(now_tick) + 1).saturating_sub(resolution.slot_count);
+        let first_slot = oldest_kept_slot.max(resolution.slot_of(past_tick) + 1);
         // Slots after the last written one hold stale data from the ring's previous cycle.
-        (first..=self.last / level.ticks)
-            .map(|slot| f64::from(ring[level.from + (slot % level.len as u64) as usize]))
+        let last_slot = resolution.slot_of(self.changed_tick);
+        (first_slot..=last_slot)
+            .map(|slot| f64::from(ring[resolution.position(slot)]))
             .sum()
     }
 
     /// The current values and rates, with samples if `span` is given.
     pub(super) fn read(&self, clock: Clock, span: Option<Span>) -> Reading<T> {
-        let indexes = 0..T::NAMES.len();
-        #[expect(clippy::cast_precision_loss, reason = "intervals are short")]
-        let seconds = clock.interval_ms as f64 / 1_000.0;
-        let rates = if self.last == clock.tick && clock.tick > 0 {
-            let rate = |index| self.since(index, clock.tick - 1, clock.tick) / seconds;
-            indexes.clone().map(rate).collect()
-        } else {
-            Vec::new()
-        };
         let ticks = span.map_or_else(Vec::new, |span| span.ticks(clock));
-        let value = |tick, index| {
-            let since = self.since(index, tick, clock.tick);
-            #[expect(clippy::cast_possible_truncation, reason = "see `Ring`")]
-            self.sampled
-                .at(index)
-                .saturating_add_signed(-(since.round() as i64))
-        };
         let samples = ticks.into_iter().map(|tick| Sample {
             timestamp: tick * clock.interval_ms,
-            values: indexes
-                .clone()
-                .map(|index| value(tick, index))
-                .collect::<Vec<_>>()
-                .into(),
+            values: self.values_at(tick, clock.tick),
         });
         Reading {
             now: self.now,
-            rates,
+            rates: self.rates(clock),
             samples: samples.collect(),
         }
+    }
+
+    /// Each field's change per second in the last sample interval; empty if nothing changed then.
+    fn rates(&self, clock: Clock) -> Vec<f64> {
+        if clock.tick == 0 || self.changed_tick != clock.tick {
+            return Vec::new();
+        }
+        #[expect(clippy::cast_precision_loss, reason = "intervals are short")]
+        let seconds = clock.interval_ms as f64 / 1_000.0;
+        (0..T::NAMES.len())
+            .map(|index| self.change_since(index, clock.tick - 1, clock.tick) / seconds)
+            .collect()
+    }
+
+    /// Reconstructs the values at `past_tick`, by undoing the changes since then.
+    fn values_at(&self, past_tick: u64, now_tick: u64) -> T {
+        let mut values = Vec::with_capacity(T::NAMES.len());
+        for index in 0..T::NAMES.len() {
+            #[expect(clippy::cast_possible_truncation, reason = "see `Ring`")]
+            let change = self.change_since(index, past_tick, now_tick).round() as i64;
+            values.push(self.sampled.at(index).saturating_add_signed(-change));
+        }
+        T::from(values)
     }
 }
 
@@ -229,12 +278,16 @@ impl Span {
     /// The clock ticks to report a sample for, newest first: one every `incr_s`, going back `age_s`
     /// from now.
     fn ticks(self, clock: Clock) -> Vec<u64> {
-        let step = (self.incr_s.saturating_mul(1_000) / clock.interval_ms).max(1);
-        let count = (self.age_s.saturating_mul(1_000) / clock.interval_ms / step).min(SAMPLES_MAX);
+        let step_ticks = (self.incr_s.saturating_mul(1_000) / clock.interval_ms).max(1);
+        let age_ticks = self.age_s.saturating_mul(1_000) / clock.interval_ms;
+        let step_count = (age_ticks / step_ticks).min(SAMPLES_MAX);
+
         // Align to multiples of the step, so that charts do not jitter between refreshes.
-        let newest = clock.tick / step;
-        (0..=count)
-            .map_while(|back| Some(newest.checked_sub(back)? * step))
+        let newest_step = clock.tick / step_ticks;
+        let oldest_step = newest_step.saturating_sub(step_count);
+        (oldest_step..=newest_step)
+            .rev()
+            .map(|step| step * step_ticks)
             .collect()
     }
 }
@@ -253,31 +306,48 @@ pub struct Spans {
     pub node_stats: Option<Span>,
 }
 
+/// A request's `*_age` and `*_incr` parameters are not numbers, or no valid range of samples.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{prefix}_age and {prefix}_incr are no valid range of samples")]
+pub struct InvalidSpan {
+    /// The prefix of the two parameters, such as `lengths`.
+    pub prefix: &'static str,
+}
+
+/// Parses the parameters `<prefix>_age` and `<prefix>_incr`. Returns `None` if either is missing.
+fn parse_span<'a>(
+    prefix: &'static str,
+    parameter: impl Fn(&str) -> Option<&'a str>,
+) -> Result<Option<Span>, InvalidSpan> {
+    let age = parameter(&format!("{prefix}_age"));
+    let increment = parameter(&format!("{prefix}_incr"));
+    let (Some(age), Some(increment)) = (age, increment) else {
+        return Ok(None);
+    };
+
+    let (Ok(age_s), Ok(incr_s)) = (age.parse(), increment.parse()) else {
+        return Err(InvalidSpan { prefix });
+    };
+    let span = Span::new(age_s, incr_s).ok_or(InvalidSpan { prefix })?;
+    Ok(Some(span))
+}
+
 impl Spans {
-    /// Parses a request's parameters. The error is the prefix of the first invalid `*_age` and
-    /// `*_incr` pair, such as `lengths`.
-    pub fn read<'a>(parameter: impl Fn(&str) -> Option<&'a str>) -> Result<Self, &'static str> {
-        let span = |name: &'static str| {
-            let number =
-                |what| parameter(&format!("{name}_{what}")).map(|text| text.parse::<u64>().ok());
-            match (number("age"), number("incr")) {
-                (None, _) | (_, None) => Ok(None),
-                (Some(age), Some(incr)) => age
-                    .zip(incr)
-                    .and_then(|(age, incr)| Span::new(age, incr))
-                    .map(Some)
-                    .ok_or(name),
-            }
-        };
+    /// Parses the ranges of a request. `parameter` returns the value of the parameter with a name.
+    ///
+    /// # Errors
+    ///
+    /// Fails at the first invalid pair of `*_age` and `*_incr`.
+    pub fn read<'a>(parameter: impl Fn(&str) -> Option<&'a str>) -> Result<Self, InvalidSpan> {
         Ok(Self {
-            lengths: span("lengths")?,
-            msg_rates: span("msg_rates")?,
-            data_rates: span("data_rates")?,
-            node_stats: span("node_stats")?,
+            lengths: parse_span("lengths", &parameter)?,
+            msg_rates: parse_span("msg_rates", &parameter)?,
+            data_rates: parse_span("data_rates", &parameter)?,
+            node_stats: parse_span("node_stats", &parameter)?,
         })
     }
 
-    /// Shortens the ranges for a list of `rows` rows, see [`Span::for_rows`].
+    /// Shortens the ranges so that a list of `rows` rows stays within the limit for samples.
     pub fn for_rows(self, rows: usize) -> Self {
         let shorten = |span: Option<Span>| span.map(|span| span.for_rows(rows));
         Self {
@@ -321,7 +391,7 @@ enum Field {
 }
 
 impl<T: MetricGroup> Reading<T> {
-    /// Values without a history.
+    /// Creates a reading of the values `now`, without rates or samples.
     pub fn of(now: T) -> Self {
         Self {
             now,
@@ -340,17 +410,21 @@ impl<T: MetricGroup> Reading<T> {
             self.samples.clone_from(&other.samples);
             return;
         }
+        if other.samples.is_empty() {
+            return;
+        }
+
         // Keep only the timestamps that both readings have: a node that lags slightly lacks the
         // newest sample.
         self.samples.retain_mut(|sample| {
-            let same = other
+            let counterpart = other
                 .samples
                 .iter()
                 .find(|other| other.timestamp == sample.timestamp);
-            let Some(same) = same else {
-                return other.samples.is_empty();
+            let Some(counterpart) = counterpart else {
+                return false;
             };
-            sample.values.add(&same.values);
+            sample.values.add(&counterpart.values);
             true
         });
     }
@@ -362,13 +436,12 @@ impl<T: MetricGroup> Reading<T> {
 
     /// The values in the HTTP API's format: the fields `X` and `X_details` for each.
     pub fn fields(&self) -> impl Iterator<Item = (&'static str, impl Serialize)> {
-        let both = |index| {
+        (0..T::NAMES.len()).flat_map(|index| {
             [
                 (T::NAMES[index], Field::Now(self.now.at(index))),
                 (T::DETAILS[index], self.details(index)),
             ]
-        };
-        (0..T::NAMES.len()).flat_map(both)
+        })
     }
 
     /// The [`Reading::fields`] as an object, such as `message_stats`.
@@ -391,28 +464,31 @@ impl<T: MetricGroup> Reading<T> {
     pub fn metric(&self, path: &[String]) -> Option<f64> {
         match path {
             #[expect(clippy::cast_precision_loss, reason = "to sort by")]
-            [name] => Some(
-                self.now
-                    .at(T::NAMES.iter().position(|known| known == name)?) as f64,
-            ),
-            [name, what] if what == "rate" => Some(self.rate(name.strip_suffix("_details")?)),
+            [name] => {
+                let index = T::NAMES.iter().position(|known| known == name)?;
+                Some(self.now.at(index) as f64)
+            }
+            [name, field] if field == "rate" => Some(self.rate(name.strip_suffix("_details")?)),
             _ => None,
         }
     }
 
+    /// The field `X_details` of the statistic at `index`: its rate, and its samples with their
+    /// averages if the reading has any.
+    #[expect(clippy::cast_precision_loss, reason = "for people to look at")]
     fn details(&self, index: usize) -> Field {
         let rate = self.rates.get(index).copied().unwrap_or_default();
         let value = |sample: &Sample<T>| sample.values.at(index);
         let (Some(newest), Some(oldest)) = (self.samples.first(), self.samples.last()) else {
             return Field::Rate { rate };
         };
-        #[expect(clippy::cast_precision_loss, reason = "for people to look at")]
-        let (average, average_rate) = {
-            let sum: f64 = self.samples.iter().map(|sample| value(sample) as f64).sum();
-            let seconds = (newest.timestamp - oldest.timestamp).max(1) as f64 / 1_000.0;
-            let change = value(newest).wrapping_sub(value(oldest)).cast_signed() as f64;
-            (sum / self.samples.len() as f64, change / seconds)
-        };
+
+        let sum: f64 = self.samples.iter().map(|sample| value(sample) as f64).sum();
+        let average = sum / self.samples.len() as f64;
+        let seconds = (newest.timestamp - oldest.timestamp).max(1) as f64 / 1_000.0;
+        let change = value(newest).wrapping_sub(value(oldest)).cast_signed() as f64;
+        let average_rate = change / seconds;
+
         let samples = self
             .samples
             .iter()
@@ -461,7 +537,7 @@ mod tests {
 
     #[test]
     fn a_rate_is_the_change_of_the_last_interval() {
-        for is_brief in [false, true] {
+        for retention in [Retention::History, Retention::RatesOnly] {
             let mut track = TimeSeries::starting_at(lengths(100));
             assert!(track.read(clock(9), None).rates.is_empty());
             for (tick, messages, rate) in [
@@ -472,12 +548,12 @@ mod tests {
                 (200, 105, 1.0),
             ] {
                 track.now = lengths(messages);
-                track.sample_as(tick, is_brief);
+                track.sample_as(tick, retention);
                 let reading = track.read(clock(tick), None);
                 let found = reading.rates.first().copied().unwrap_or_default();
                 assert_eq!((reading.now, found), (lengths(messages), rate), "at {tick}");
             }
-            assert_eq!(track.rings.is_empty(), is_brief);
+            assert_eq!(track.rings.is_empty(), retention == Retention::RatesOnly);
         }
     }
 
@@ -583,7 +659,11 @@ mod tests {
             ("6000", "1"),
             ("-1", "5"),
         ] {
-            assert_eq!(read(age, incr), Err("lengths"), "{age} {incr}");
+            assert_eq!(
+                read(age, incr),
+                Err(InvalidSpan { prefix: "lengths" }),
+                "{age} {incr}"
+            );
         }
         assert_eq!(Spans::read(|_| None), Ok(Spans::default()));
     }

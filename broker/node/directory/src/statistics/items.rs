@@ -14,7 +14,9 @@ use super::metrics::{Messages, MetricGroup as _};
 
 /// The number of entries in all [`Items`] that share the limit `MAX`.
 #[derive(Debug, Default)]
-pub(super) struct Quota<const MAX: usize>(usize);
+pub(super) struct Quota<const MAX: usize> {
+    used: usize,
+}
 
 /// Limits the per-exchange and per-queue counters of one connection between two reports.
 pub(super) type SessionQuota = Quota<4_096>;
@@ -24,7 +26,7 @@ pub(super) type NodeQuota = Quota<100_000>;
 impl<const MAX: usize> Quota<MAX> {
     /// Returns the entries of `items` to the quota. The caller then drops `items`.
     pub(super) fn release(&mut self, items: &Items) {
-        self.0 = self.0.saturating_sub(items.0.len());
+        self.used = self.used.saturating_sub(items.counters.len());
     }
 }
 
@@ -58,11 +60,14 @@ impl Item {
 
 /// Message counters by exchange, route and queue, without history.
 #[derive(Clone, Debug, Default)]
-pub struct Items(FxHashMap<Item, Messages>);
+pub struct Items {
+    counters: FxHashMap<Item, Messages>,
+}
 
 impl Items {
+    /// Each exchange, route and queue with its counters, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (&Item, &Messages)> {
-        self.0.iter()
+        self.counters.iter()
     }
 
     /// Adds to the message counters of an exchange, route or queue. One that has no counters yet is
@@ -70,32 +75,32 @@ impl Items {
     pub(super) fn count<const MAX: usize>(
         &mut self,
         item: &Item,
-        counted: &Messages,
+        counts: &Messages,
         quota: &mut Quota<MAX>,
     ) {
-        if let Some(known) = self.0.get_mut(item) {
-            known.add(counted);
-        } else if quota.0 < MAX && *counted != Messages::default() {
-            quota.0 += 1;
-            self.0.insert(item.clone(), *counted);
+        if let Some(sum) = self.counters.get_mut(item) {
+            sum.add(counts);
+        } else if quota.used < MAX && *counts != Messages::default() {
+            quota.used += 1;
+            self.counters.insert(item.clone(), *counts);
         }
     }
 
     /// Adds the [`Item::Route`] entries of `other`.
     pub(super) fn count_routes<const MAX: usize>(&mut self, other: &Self, quota: &mut Quota<MAX>) {
-        for (item, counted) in other
-            .iter()
-            .filter(|(item, _)| matches!(item, Item::Route(..)))
-        {
-            self.count(item, counted, quota);
+        for (item, counts) in other.iter() {
+            if matches!(item, Item::Route(..)) {
+                self.count(item, counts, quota);
+            }
         }
     }
 
     /// Drops the entries of deleted exchanges and of deleted or hidden queues.
     pub(super) fn prune(&mut self, vhost: &str, catalog: &Catalog, quota: &mut NodeQuota) {
         quota.release(self);
-        self.0.retain(|item, _| item.is_visible(vhost, catalog));
-        self.0.shrink_to(2 * self.0.len());
-        quota.0 += self.0.len();
+        self.counters
+            .retain(|item, _| item.is_visible(vhost, catalog));
+        self.counters.shrink_to(2 * self.counters.len());
+        quota.used += self.counters.len();
     }
 }

@@ -26,6 +26,8 @@ pub trait MetricGroup: Copy + Default + PartialEq + From<Vec<u64>> {
     }
 }
 
+/// Defines structs of `u64` fields that implement [`MetricGroup`].
+///
 /// Between nodes, a group is a list of numbers, so a new metric belongs at the end of its group.
 macro_rules! metrics {
     ($($(#[$doc:meta])* $name:ident { $($(#[$field_doc:meta])* $field:ident,)* })*) => {$(
@@ -51,7 +53,8 @@ macro_rules! metrics {
 
         impl MetricGroup for $name {
             const NAMES: &'static [&'static str] = &[$(stringify!($field),)*];
-            const DETAILS: &'static [&'static str] = &[$(concat!(stringify!($field), "_details"),)*];
+            const DETAILS: &'static [&'static str] =
+                &[$(concat!(stringify!($field), "_details"),)*];
 
             fn at(&self, index: usize) -> u64 {
                 [$(self.$field,)*].get(index).copied().unwrap_or_default()
@@ -83,6 +86,7 @@ metrics! {
         deliver_no_ack,
         /// Messages fetched with `basic.get` and manual acks.
         get,
+        /// Messages fetched with `basic.get` and automatic acks.
         get_no_ack,
         /// `basic.get` on an empty queue.
         get_empty,
@@ -240,21 +244,13 @@ impl QueueGauges {
 }
 
 impl From<Messages> for ExchangeMessages {
-    fn from(
-        Messages {
-            publish,
-            confirm,
-            return_unroutable,
-            drop_unroutable,
-            ..
-        }: Messages,
-    ) -> Self {
+    fn from(messages: Messages) -> Self {
         Self {
-            publish_in: publish,
+            publish_in: messages.publish,
             publish_out: 0,
-            confirm,
-            return_unroutable,
-            drop_unroutable,
+            confirm: messages.confirm,
+            return_unroutable: messages.return_unroutable,
+            drop_unroutable: messages.drop_unroutable,
         }
     }
 }

@@ -3,6 +3,7 @@
 //! A replica without a leader reports too. The totals include it once it is chosen as the queue's
 //! stand-in.
 
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -15,9 +16,9 @@ use warren_model::name::VhostName;
 use warren_proto::record::Exit;
 
 use super::Statistics;
-use super::history::TimeSeries;
+use super::history::{Retention, TimeSeries};
 use super::metrics::{DeadLettered, Disk, Lengths, Messages, MetricGroup, QueueGauges};
-use super::session::Pace;
+use super::session::ReportThrottle;
 
 /// On a node that reports for more queues than this, the dormant ones keep no history. It takes
 /// more memory than they do.
@@ -33,7 +34,7 @@ pub struct QueueReport {
     pub balance: Balance,
     /// Dead letters by reason, since this replica started.
     pub dead_lettered: DeadLettered,
-    /// `None` without a dead-letter exchange.
+    /// The queue's dead-letter strategy; `None` without a dead-letter exchange.
     pub strategy: Option<DeadLetterStrategy>,
     /// Messages read from and written to disk since this replica started.
     pub disk: Disk,
@@ -49,21 +50,23 @@ pub struct QueueReport {
     pub raft: Option<Status>,
 }
 
-/// The counters of the queues' balances, each counted while this node leads its queue. They never
-/// decrease.
+/// How many messages have entered and left queues, each counted while this node leads its queue.
+/// The counters never decrease.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Turnover {
+    /// The messages that queues have accepted.
     pub taken_in: u64,
-    /// In the order of [`Exit::ALL`].
+    /// The messages that have left queues, by reason, in the order of [`Exit::ALL`].
     pub gone: [u64; Exit::ALL.len()],
 }
 
 impl Turnover {
+    /// Adds what has happened in a queue between its `old` and its `new` balance.
     fn advance(&mut self, old: &Balance, new: &Balance) {
         self.taken_in += new.taken_in.saturating_sub(old.taken_in);
-        new.gone.iter().for_each(|(exit, count)| {
-            self.gone[exit as usize] += count.saturating_sub(old.gone[exit])
-        });
+        for (exit, count) in new.gone.iter() {
+            self.gone[exit as usize] += count.saturating_sub(old.gone[exit]);
+        }
     }
 }
 
@@ -78,16 +81,16 @@ impl QueueReport {
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     pub(super) queues: FxHashMap<GroupId, Box<QueueState>>,
-    pub(super) vhosts: FxHashMap<VhostName, (TimeSeries<Lengths>, QueueGauges)>,
-    /// Those of `queues` that have no leader.
+    pub(super) vhosts: FxHashMap<VhostName, QueueTotals>,
+    /// The queues that have reported that they have no leader.
     pub(super) leaderless: FxHashSet<GroupId>,
-    /// Those of `queues` that the next sample looks at. No periodic work goes through the others.
-    sampled: FxHashSet<GroupId>,
-    /// Those of `queues` whose [`Standing`] has changed since it was last asked for, each with what
-    /// it was then.
-    changed: FxHashMap<GroupId, Standing>,
-    pub(super) lengths: TimeSeries<Lengths>,
-    pub(super) gauges: QueueGauges,
+    /// The queues that the next sample looks at. No periodic work goes through the others.
+    to_sample: FxHashSet<GroupId>,
+    /// The queues whose [`WatchedState`] has changed since it was last asked for, each with what it
+    /// was then.
+    changed: FxHashMap<GroupId, WatchedState>,
+    /// The totals over all vhosts.
+    pub(super) totals: QueueTotals,
     /// Message totals since the node started, counting each queue only while this node leads it.
     /// Never decreases.
     pub(super) messages: Messages,
@@ -99,6 +102,29 @@ pub(super) struct Queues {
     pub(super) turnover: Turnover,
 }
 
+/// The lengths and gauges of several queues, added up.
+#[derive(Debug, Default)]
+pub(super) struct QueueTotals {
+    pub(super) lengths: TimeSeries<Lengths>,
+    pub(super) gauges: QueueGauges,
+}
+
+impl QueueTotals {
+    /// Updates the totals when one queue's contribution changes from `old` to `new`.
+    fn replace(&mut self, old: &Contribution, new: &Contribution) {
+        self.lengths.now.replace(&old.lengths, &new.lengths);
+        self.gauges.replace(&old.gauges, &new.gauges);
+    }
+}
+
+/// What one queue adds to [`QueueTotals`].
+#[derive(Default)]
+struct Contribution {
+    lengths: Lengths,
+    gauges: QueueGauges,
+}
+
+/// The statistics of one queue that has reported on this node.
 #[derive(Debug)]
 pub(super) struct QueueState {
     pub(super) queue: Arc<Queue>,
@@ -106,20 +132,21 @@ pub(super) struct QueueState {
     pub(super) since_ms: u64,
     pub(super) messages: TimeSeries<Messages>,
     pub(super) lengths: TimeSeries<Lengths>,
+    /// The queue's latest report.
     pub(super) last: QueueReport,
     /// Whether this node reports for the queue, as its leader or its stand-in.
     pub(super) is_chosen: bool,
     is_dormant: bool,
 }
 
-/// What operators get an event for.
+/// The part of a queue's state whose changes operators get an event for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Standing {
-    is_led: bool,
-    is_consumed: bool,
+struct WatchedState {
+    is_led_here: bool,
+    has_consumers: bool,
 }
 
-/// See [`Statistics::take_queue_changes`].
+/// The changes of this node's queues that operators get an event for.
 #[derive(Debug, Default)]
 pub struct QueueChanges {
     /// The queues that this node has begun to lead.
@@ -129,30 +156,55 @@ pub struct QueueChanges {
 }
 
 impl QueueState {
-    fn standing(&self) -> Standing {
-        Standing {
-            is_led: self.last.leads() && self.queue.is_listed(),
-            is_consumed: self.last.gauges.consumers > 0,
+    /// Creates the state of a queue from its first report, which is yet to be applied.
+    fn new(queue: &Arc<Queue>, first_report: &QueueReport) -> Self {
+        // Counts from before this replica became the leader are the baseline, not a change. A
+        // transient queue has had no other leader, so its baseline is zero.
+        let baseline = if first_report.raft.is_some() {
+            *first_report
+        } else {
+            QueueReport::default()
+        };
+        Self {
+            queue: queue.clone(),
+            since_ms: crate::clock::wall_ms(),
+            messages: TimeSeries::starting_at(baseline.messages),
+            lengths: TimeSeries::starting_at(baseline.lengths),
+            last: baseline,
+            is_chosen: false,
+            is_dormant: false,
         }
     }
 
-    /// What the queue adds to the node's totals.
-    fn share(&self) -> (Lengths, QueueGauges) {
+    fn watched_state(&self) -> WatchedState {
+        WatchedState {
+            is_led_here: self.last.leads() && self.queue.is_listed(),
+            has_consumers: self.last.gauges.consumers > 0,
+        }
+    }
+
+    /// What the queue adds to the totals of its vhost and the node. That is nothing if the queue is
+    /// not listed, or another node reports for it.
+    fn contribution(&self) -> Contribution {
         if self.is_chosen && self.queue.is_listed() {
-            (self.last.lengths, self.last.gauges)
+            Contribution {
+                lengths: self.last.lengths,
+                gauges: self.last.gauges,
+            }
         } else {
-            Default::default()
+            Contribution::default()
         }
     }
 }
 
-/// Of the hidden queues, only those report whose messages are on their way to clients' queues.
-fn reports(queue: &Queue) -> bool {
+/// Whether statistics are kept for `queue`. A hidden queue has them only if its messages are on
+/// their way to clients' queues.
+fn has_statistics(queue: &Queue) -> bool {
     !queue.is_hidden() || queue.is_delay() || queue.is_ended()
 }
 
 /// The index of the queue's dead-letter strategy in [`Queues::dead_lettered`].
-fn strategy(report: &QueueReport) -> usize {
+fn strategy_index(report: &QueueReport) -> usize {
     match report.strategy {
         None => 0,
         Some(DeadLetterStrategy::AtMostOnce) => 1,
@@ -161,166 +213,183 @@ fn strategy(report: &QueueReport) -> usize {
 }
 
 impl Queues {
+    /// Records a queue's report, and updates the totals.
     pub(super) fn report(&mut self, queue: &Arc<Queue>, report: QueueReport) {
-        let state = self.queues.entry(queue.group).or_insert_with(|| {
-            // Counts from before this replica became the leader are the baseline, not a change. A
-            // transient queue has had no other leader, so its baseline is zero.
-            self.changed.insert(queue.group, Standing::default());
-            let before = report.raft.map(|_| report).unwrap_or_default();
-            Box::new(QueueState {
-                queue: queue.clone(),
-                since_ms: crate::clock::wall_ms(),
-                messages: TimeSeries::starting_at(before.messages),
-                lengths: TimeSeries::starting_at(before.lengths),
-                last: before,
-                is_chosen: false,
-                is_dormant: false,
-            })
-        });
+        let state = match self.queues.entry(queue.group) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                self.changed.insert(queue.group, WatchedState::default());
+                entry.insert(Box::new(QueueState::new(queue, &report)))
+            }
+        };
+
+        let previous = &state.last;
         if report.leads() {
-            self.turnover.advance(&state.last.balance, &report.balance);
+            self.turnover.advance(&previous.balance, &report.balance);
         } else {
             self.leaderless.insert(queue.group);
         }
         // A message that leaves a delayed exchange is no dead letter to its users.
         if report.leads() && !queue.is_delay() {
-            self.messages
-                .replace(&state.last.messages, &report.messages);
-            self.disk.replace(&state.last.disk, &report.disk);
-            self.dead_lettered[queue.kind as usize][strategy(&report)]
-                .replace(&state.last.dead_lettered, &report.dead_lettered);
+            self.messages.replace(&previous.messages, &report.messages);
+            self.disk.replace(&previous.disk, &report.disk);
+            let dead_lettered =
+                &mut self.dead_lettered[queue.kind as usize][strategy_index(&report)];
+            dead_lettered.replace(&previous.dead_lettered, &report.dead_lettered);
         }
+
         self.update(queue.group, |state| {
             state.queue = queue.clone();
             state.messages.now = report.messages;
             state.lengths.now = report.lengths;
             state.last = report;
             state.is_dormant = false;
-            state.is_chosen |= report.leads();
+            if report.leads() {
+                state.is_chosen = true;
+            }
         });
     }
 
-    /// Changes a queue's state, and the totals with it.
+    /// Changes a queue's state, and the totals with it. Does nothing if the queue has not reported.
     fn update(&mut self, group: GroupId, change: impl FnOnce(&mut QueueState)) {
         let Some(state) = self.queues.get_mut(&group) else {
             return;
         };
-        let old = state.share();
-        let standing = state.standing();
+        let old_contribution = state.contribution();
+        let old_watched_state = state.watched_state();
         change(state);
-        self.sampled.insert(group);
-        if state.standing() != standing {
-            self.changed.entry(group).or_insert(standing);
+
+        self.to_sample.insert(group);
+        if state.watched_state() != old_watched_state {
+            self.changed.entry(group).or_insert(old_watched_state);
         }
-        let new = state.share();
+
+        let new_contribution = state.contribution();
         let vhost = self.vhosts.entry(state.queue.vhost.clone()).or_default();
-        for (lengths, gauges) in [
-            (&mut self.lengths, &mut self.gauges),
-            (&mut vhost.0, &mut vhost.1),
-        ] {
-            lengths.now.replace(&old.0, &new.0);
-            gauges.replace(&old.1, &new.1);
-        }
+        vhost.replace(&old_contribution, &new_contribution);
+        self.totals.replace(&old_contribution, &new_contribution);
     }
 
+    /// Removes a queue's statistics, and subtracts its lengths and gauges from the totals.
     fn forget(&mut self, group: GroupId) {
         self.update(group, |state| state.is_chosen = false);
         self.queues.remove(&group);
         self.leaderless.remove(&group);
-        self.sampled.remove(&group);
+        self.to_sample.remove(&group);
         self.changed.remove(&group);
     }
 
+    /// Takes a sample and drops the statistics of deleted vhosts.
     pub(super) fn sample(&mut self, tick: u64, catalog: &Catalog) {
-        self.lengths.sample(tick);
-        let are_many = self.queues.len() > HISTORIES_MAX;
-        self.sampled.retain(|group| {
+        self.totals.lengths.sample(tick);
+
+        let has_many_queues = self.queues.len() > HISTORIES_MAX;
+        self.to_sample.retain(|group| {
             let Some(queue) = self.queues.get_mut(group) else {
                 return false;
             };
-            let is_brief = are_many && queue.is_dormant;
-            queue.messages.sample_as(tick, is_brief);
-            queue.lengths.sample_as(tick, is_brief);
-            !is_brief
+            let retention = if has_many_queues && queue.is_dormant {
+                Retention::RatesOnly
+            } else {
+                Retention::History
+            };
+            queue.messages.sample_as(tick, retention);
+            queue.lengths.sample_as(tick, retention);
+            // A dormant queue without a history needs no further sample until it changes.
+            retention == Retention::History
         });
-        self.vhosts.retain(|name, (lengths, _)| {
-            lengths.sample(tick);
+
+        self.vhosts.retain(|name, totals| {
+            totals.lengths.sample(tick);
             catalog.vhost(name).is_some()
         });
     }
 }
 
 impl Statistics {
-    /// What has changed since the last call.
+    /// The queues that this node has taken over, or that have lost their last consumer, since the
+    /// last call.
     pub fn take_queue_changes(&self) -> QueueChanges {
-        let mut queues = self.queues();
+        let mut queues = self.queues.lock();
         let mut changes = QueueChanges::default();
-        for (group, before) in std::mem::take(&mut queues.changed) {
-            let now = queues
-                .queues
-                .get(&group)
-                .map_or(before, |state| state.standing());
-            changes
-                .taken_over
-                .extend((now.is_led && !before.is_led).then_some(group));
-            changes
-                .abandoned
-                .extend((before.is_consumed && !now.is_consumed).then_some(group));
+        for (group, old) in std::mem::take(&mut queues.changed) {
+            let Some(state) = queues.queues.get(&group) else {
+                continue;
+            };
+            let new = state.watched_state();
+            if new.is_led_here && !old.is_led_here {
+                changes.taken_over.push(group);
+            }
+            if old.has_consumers && !new.has_consumers {
+                changes.abandoned.push(group);
+            }
         }
         changes
     }
 
     /// The queues whose replica on this node has reported that it has no leader.
     pub fn leaderless(&self) -> Vec<GroupId> {
-        self.queues().leaderless.iter().copied().collect()
+        self.queues.lock().leaderless.iter().copied().collect()
     }
 
-    /// Makes this node report for a dormant queue, or with `None` no longer.
+    /// Makes this node list a dormant queue with the statistics in `report`. If that is `None`, the
+    /// node no longer lists the queue.
     pub fn list_dormant(&self, queue: &Arc<Queue>, report: Option<QueueReport>) {
-        let mut queues = self.queues();
+        let mut queues = self.queues.lock();
         queues.forget(queue.group);
-        if let Some(report) = report.filter(|_| reports(queue)) {
+        if let Some(report) = report
+            && has_statistics(queue)
+        {
             queues.report(queue, report);
             queues.leaderless.remove(&queue.group);
             queues.update(queue.group, |state| {
-                (state.is_chosen, state.is_dormant) = (true, true)
+                state.is_chosen = true;
+                state.is_dormant = true;
             });
         }
     }
 
     /// Notes that a queue is dormant, and its latest metadata.
     pub fn note_dormant(&self, queue: &Arc<Queue>) {
-        self.queues().update(queue.group, |state| {
-            (state.queue, state.is_dormant) = (queue.clone(), true)
+        self.queues.lock().update(queue.group, |state| {
+            state.queue = queue.clone();
+            state.is_dormant = true;
         });
     }
 
-    /// Counts the creation of a queue. Called by the node of its first leader.
+    /// Counts the creation of a queue that clients can see. Called by the node of its first leader.
     pub fn queue_created(&self, queue: &Queue) {
-        self.clients().all.churn.now.queue_created += u64::from(queue.is_listed());
+        if queue.is_listed() {
+            self.clients.lock().all.churn.now.queue_created += 1;
+        }
     }
 
     /// Counts the deletion of a queue if this node leads it, and removes its statistics.
     pub fn queue_deleted(&self, queue: &Queue) {
-        let last = self
-            .queues()
+        let last_report = self
+            .queues
+            .lock()
             .queues
             .get(&queue.group)
             .map(|state| state.last);
-        if let Some(last) = last.filter(QueueReport::leads) {
-            self.clients().all.churn.now.queue_deleted +=
-                u64::from(!queue.is_delay() && !queue.is_inbox());
-            // The metadata can remove a queue without a word to its machine.
-            self.queues().turnover.gone[Exit::Deleted as usize] += last.lengths.messages;
+        if let Some(report) = last_report
+            && report.leads()
+        {
+            if !queue.is_delay() && !queue.is_inbox() {
+                self.clients.lock().all.churn.now.queue_deleted += 1;
+            }
+            // The metadata can remove a queue without telling its machine, which then does not
+            // count the messages as gone.
+            self.queues.lock().turnover.gone[Exit::Deleted as usize] += report.lengths.messages;
         }
-        self.queues().forget(queue.group);
+        self.queues.lock().forget(queue.group);
     }
 
-    /// Says whether this node's replica is the stand-in of a queue, unless that has got a leader
-    /// meanwhile.
+    /// Sets whether this node's replica is the stand-in that reports for a queue without a leader.
+    /// If the replica has become the leader meanwhile, it reports in any case.
     pub fn choose(&self, group: GroupId, is_chosen: bool) {
-        self.queues().update(group, |state| {
-            state.is_chosen = is_chosen || state.last.leads()
+        self.queues.lock().update(group, |state| {
+            state.is_chosen = is_chosen || state.last.leads();
         });
     }
 }
@@ -328,58 +397,74 @@ impl Statistics {
 /// Reports a queue's statistics while its replica is the leader, or has none.
 pub struct Reporter {
     statistics: Arc<Statistics>,
-    pace: Pace,
-    last: Option<QueueReport>,
+    throttle: ReportThrottle,
+    last_report: Option<QueueReport>,
 }
 
 impl Reporter {
     pub fn new(statistics: Arc<Statistics>) -> Self {
         Self {
             statistics,
-            pace: Pace::default(),
-            last: None,
+            throttle: ReportThrottle::default(),
+            last_report: None,
         }
     }
 
     /// Reports the statistics if a report is due and they have changed. The leader calls this after
     /// any activity.
     #[inline]
-    pub fn note(&mut self, queue: &Arc<Queue>, now_ms: u64, report: impl FnOnce() -> QueueReport) {
-        if self.pace.is_due(now_ms) && reports(queue) {
-            let report = report();
-            if self.last.as_ref() != Some(&report) || queue.is_ended() {
-                self.last = Some(report);
-                self.statistics.queues().report(queue, report);
-            }
+    pub fn note(
+        &mut self,
+        queue: &Arc<Queue>,
+        now_ms: u64,
+        make_report: impl FnOnce() -> QueueReport,
+    ) {
+        let is_due = self.throttle.is_due(now_ms);
+        if !is_due || !has_statistics(queue) {
+            return;
+        }
+        let report = make_report();
+        if self.last_report.as_ref() != Some(&report) || queue.is_ended() {
+            self.last_report = Some(report);
+            self.statistics.queues.lock().report(queue, report);
         }
     }
 
-    /// Reports what a replica without a leader knows. If it `is_alone`, no other one can be a
-    /// better stand-in.
+    /// Reports what a replica without a leader knows, so that it can become the queue's stand-in.
+    /// It becomes that at once if it `is_alone`, because no other replica can be a better one.
     pub fn offer(&mut self, queue: &Arc<Queue>, mut report: QueueReport, is_alone: bool) {
+        if !has_statistics(queue) {
+            return;
+        }
         report.gauges.stand_ins = 1;
-        if reports(queue) && (self.last.replace(report) != Some(report) || queue.is_ended()) {
-            let mut queues = self.statistics.queues();
-            queues.report(queue, report);
-            queues.update(queue.group, |state| state.is_chosen |= is_alone);
+        let previous_report = self.last_report.replace(report);
+        if previous_report == Some(report) && !queue.is_ended() {
+            return;
+        }
+
+        let mut queues = self.statistics.queues.lock();
+        queues.report(queue, report);
+        if is_alone {
+            queues.update(queue.group, |state| state.is_chosen = true);
         }
     }
 
     /// Makes the next report due at once, because the queue ends.
     pub fn hurry(&mut self) {
-        self.pace = Pace::default();
+        self.throttle = ReportThrottle::default();
     }
 
     /// When to call [`Reporter::note`] again if the queue stays idle.
     pub fn next_check_ms(&self) -> Option<u64> {
-        self.pace.next_check_ms()
+        self.throttle.next_check_ms()
     }
 
     /// Removes the queue's statistics when this replica's role or leader changes.
     pub fn step_down(&mut self, group: GroupId) {
-        self.pace = Pace::default();
-        if self.last.take().is_some() {
-            self.statistics.queues().forget(group);
+        self.throttle = ReportThrottle::default();
+        if self.last_report.is_some() {
+            self.last_report = None;
+            self.statistics.queues.lock().forget(group);
         }
     }
 }

@@ -17,7 +17,7 @@ use warren_model::name::{ExchangeName, VhostName};
 
 use super::metrics::*;
 use super::queues::QueueState;
-use super::{Item, Items, LoginSource, QueueReport, Reading, Spans, Statistics, Turnover};
+use super::{Clock, Item, Items, LoginSource, QueueReport, Reading, Spans, Statistics, Turnover};
 
 /// How many queues are read per lock acquisition.
 const QUEUES_PER_LOCK: usize = 256;
@@ -76,6 +76,19 @@ impl Sums {
     }
 }
 
+/// The statistics of a channel that is open on this node.
+#[derive(Clone, Debug)]
+pub struct OpenChannel {
+    /// The number of the channel's session on this node.
+    pub session: u64,
+    pub number: u16,
+    pub vhost: VhostName,
+    pub gauges: ClientGauges,
+    /// The channel's message counts by exchange, route and queue; `None` unless they were
+    /// requested.
+    pub items: Option<Items>,
+}
+
 /// Exchange statistics by vhost and name.
 pub type ExchangeMetrics = FxHashMap<(VhostName, ExchangeName), Reading<ExchangeMessages>>;
 
@@ -108,56 +121,83 @@ pub struct QueueMetrics {
     pub stand_in_at: Option<u64>,
 }
 
+impl QueueMetrics {
+    /// Reads the statistics of one queue, with the samples that `spans` ask for.
+    fn read(state: &QueueState, clock: Clock, spans: Spans) -> Self {
+        let changed_tick = state
+            .messages
+            .changed_tick()
+            .max(state.lengths.changed_tick());
+        let last_active_ms = state.since_ms.max(changed_tick * clock.interval_ms);
+        let is_idle = last_active_ms < clock.tick * clock.interval_ms;
+
+        let report = &state.last;
+        let stand_in_at = if report.leads() {
+            None
+        } else {
+            report.raft.map(|status| status.applied)
+        };
+        Self {
+            group: state.queue.group,
+            messages: state.messages.read(clock, spans.msg_rates),
+            lengths: state.lengths.read(clock, spans.lengths),
+            gauges: report.gauges,
+            balance: report.balance,
+            utilisation: report.utilisation,
+            idle_since_ms: if is_idle { last_active_ms } else { 0 },
+            head_timestamp: report.head_timestamp,
+            stand_in_at,
+        }
+    }
+}
+
+/// Encodes each of `rows` as JSON.
+fn to_json_rows(rows: impl IntoIterator<Item: Serialize>) -> Vec<String> {
+    rows.into_iter()
+        .map(|row| serde_json::to_string(&row).expect("rows are structs of text and numbers"))
+        .collect()
+}
+
 impl Statistics {
     /// The rows that another node has asked for, each as JSON.
     pub fn rows(&self, kind: &RowKind, spans: Spans) -> Vec<String> {
-        fn json(rows: impl IntoIterator<Item: Serialize>) -> Vec<String> {
-            let row =
-                |row| serde_json::to_string(&row).expect("rows are structs of text and numbers");
-            rows.into_iter().map(row).collect()
-        }
         match kind {
-            RowKind::Node => json([self.node(spans)]),
-            RowKind::Vhosts => json(self.vhosts(spans)),
-            RowKind::Queues(groups) => json(self.queue_metrics(groups, spans)),
+            RowKind::Node => to_json_rows([self.node(spans)]),
+            RowKind::Vhosts => to_json_rows(self.vhosts(spans)),
+            RowKind::Queues(groups) => to_json_rows(self.queue_metrics(groups, spans)),
             RowKind::Exchanges { vhost, name } => {
-                json(self.exchanges(vhost.as_deref(), name.as_deref(), spans))
+                to_json_rows(self.exchanges(vhost.as_deref(), name.as_deref(), spans))
             }
             RowKind::Channel { session, number } => {
-                let items = || {
-                    Some(
-                        self.clients()
-                            .connections
-                            .get(session)?
-                            .channels
-                            .get(number)?
-                            .items
-                            .clone(),
-                    )
-                };
-                json(
-                    items()
-                        .unwrap_or_default()
+                let items = self.channel_items(*session, *number).unwrap_or_default();
+                to_json_rows(
+                    items
                         .iter()
                         .filter(|(item, _)| !matches!(item, Item::Route(..))),
                 )
             }
-            RowKind::Logins => json(self.logins()),
-            RowKind::Sizes => json(
-                self.protocols()
-                    .iter()
-                    .map(|(_, totals)| totals.tally.sizes),
-            ),
+            RowKind::Logins => to_json_rows(self.logins()),
+            RowKind::Sizes => {
+                let protocols = self.protocols();
+                to_json_rows(protocols.iter().map(|(_, totals)| totals.tally.sizes))
+            }
         }
+    }
+
+    /// A copy of a channel's counts by exchange and queue, if the channel is open on this node.
+    fn channel_items(&self, session: u64, number: u16) -> Option<Items> {
+        let clients = self.clients.lock();
+        let channel = clients.connections.get(&session)?.channels.get(&number)?;
+        Some(channel.items.clone())
     }
 
     /// This node's totals. Costs the same however many queues and connections there are.
     pub fn node(&self, spans: Spans) -> Sums {
         let clock = self.clock();
-        let lengths = self.queues().lengths.read(clock, spans.lengths);
-        let queues = self.queues().gauges;
-        let host = self.host().read(clock, spans.node_stats);
-        let all = &self.clients().all;
+        let lengths = self.queues.lock().totals.lengths.read(clock, spans.lengths);
+        let queues = self.queues.lock().totals.gauges;
+        let host = self.host.lock().read(clock, spans.node_stats);
+        let all = &self.clients.lock().all;
         Sums {
             messages: all.messages.read(clock, spans.msg_rates),
             lengths,
@@ -173,26 +213,28 @@ impl Statistics {
     pub fn vhosts(&self, spans: Spans) -> BTreeMap<VhostName, Sums> {
         let clock = self.clock();
         let mut rows = BTreeMap::<_, Sums>::new();
-        for (name, vhost) in &self.clients().vhosts {
+        for (name, vhost) in &self.clients.lock().vhosts {
             let row = rows.entry(name.clone()).or_default();
             row.messages = vhost.messages.read(clock, spans.msg_rates);
             row.traffic = vhost.traffic.read(clock, spans.data_rates);
         }
-        for connection in self.clients().connections.values() {
+        for connection in self.clients.lock().connections.values() {
             if let Some(row) = rows.get_mut(&connection.vhost) {
                 row.clients.add(&connection.gauges);
             }
         }
-        for (name, (lengths, gauges)) in &self.queues().vhosts {
+        for (name, totals) in &self.queues.lock().vhosts {
             let row = rows.entry(name.clone()).or_default();
-            row.lengths = lengths.read(clock, spans.lengths);
-            row.queues = *gauges;
+            row.lengths = totals.lengths.read(clock, spans.lengths);
+            row.queues = totals.gauges;
         }
         rows
     }
 
-    fn groups(&self, is_wanted: fn(&QueueState) -> bool) -> Vec<GroupId> {
-        self.queues()
+    /// The queues that have reported on this node, and whose state satisfies `is_wanted`.
+    fn select_queues(&self, is_wanted: fn(&QueueState) -> bool) -> Vec<GroupId> {
+        self.queues
+            .lock()
             .queues
             .iter()
             .filter(|(_, state)| is_wanted(state))
@@ -204,85 +246,58 @@ impl Statistics {
     /// all queues.
     pub fn queue_metrics(&self, groups: &[GroupId], spans: Spans) -> Vec<QueueMetrics> {
         let groups = if groups.is_empty() {
-            &self.groups(|_| true)
+            &self.select_queues(|_| true)
         } else {
             groups
         };
         let clock = self.clock();
         let spans = spans.for_rows(groups.len());
-        self.read_queues(groups, |state| {
-            let changed = state.messages.changed().max(state.lengths.changed()) * clock.interval_ms;
-            let idle_since_ms = changed.max(state.since_ms);
-            QueueMetrics {
-                group: state.queue.group,
-                messages: state.messages.read(clock, spans.msg_rates),
-                lengths: state.lengths.read(clock, spans.lengths),
-                gauges: state.last.gauges,
-                balance: state.last.balance,
-                stand_in_at: state
-                    .last
-                    .raft
-                    .filter(|_| !state.last.leads())
-                    .map(|raft| raft.applied),
-                utilisation: state.last.utilisation,
-                head_timestamp: state.last.head_timestamp,
-                idle_since_ms: if idle_since_ms < clock.tick * clock.interval_ms {
-                    idle_since_ms
-                } else {
-                    0
-                },
-            }
-        })
+        self.read_queues(groups, |state| QueueMetrics::read(state, clock, spans))
     }
 
     /// The queues that this node leads or stands in for, each with its latest report.
     pub fn queue_reports(&self) -> Vec<(Arc<Queue>, QueueReport)> {
-        self.read_queues(&self.groups(|state| state.is_chosen), |state| {
-            (state.queue.clone(), state.last)
-        })
+        let groups = self.select_queues(|state| state.is_chosen);
+        self.read_queues(&groups, |state| (state.queue.clone(), state.last))
     }
 
+    /// Returns the result of `read` for each queue in `groups` that has reported on this node.
     fn read_queues<T>(&self, groups: &[GroupId], read: impl Fn(&QueueState) -> T) -> Vec<T> {
         let mut rows = Vec::with_capacity(groups.len());
         // Release the lock between chunks, so that reporting queues are not blocked for the whole
         // scan.
-        for some in groups.chunks(QUEUES_PER_LOCK) {
-            let queues = self.queues();
-            rows.extend(
-                some.iter()
-                    .filter_map(|group| queues.queues.get(group))
-                    .map(|state| read(state)),
-            );
+        for chunk in groups.chunks(QUEUES_PER_LOCK) {
+            let queues = self.queues.lock();
+            for group in chunk {
+                if let Some(state) = queues.queues.get(group) {
+                    rows.push(read(state));
+                }
+            }
         }
         rows
     }
 
     /// The sum over the queues that this node leads.
     pub fn queue_sum(&self) -> QueueReport {
-        let super::Queues {
-            messages,
-            ref lengths,
-            gauges,
-            disk,
-            ..
-        } = *self.queues();
+        let queues = self.queues.lock();
         QueueReport {
-            messages,
-            lengths: lengths.now,
-            gauges,
-            disk,
+            messages: queues.messages,
+            lengths: queues.totals.lengths.now,
+            gauges: queues.totals.gauges,
+            disk: queues.disk,
             ..QueueReport::default()
         }
     }
 
+    /// How many messages have entered and left queues while this node led them.
     pub fn turnover(&self) -> Turnover {
-        self.queues().turnover
+        self.queues.lock().turnover
     }
 
     /// Dead-letter counts, indexed by queue type and dead-letter strategy: none, at most once, at
     /// least once.
     pub fn dead_lettered(&self) -> [[DeadLettered; 3]; 3] {
-        self.queues().dead_lettered
+        self.queues.lock().dead_lettered
     }
 
     /// The exchanges that clients of this node have published to, optionally filtered by vhost and
@@ -294,12 +309,14 @@ impl Statistics {
         spans: Spans,
     ) -> ExchangeMetrics {
         let clock = self.clock();
-        let clients = self.clients();
-        let in_vhost = clients
+        let clients = self.clients.lock();
+        let wanted = clients
             .exchanges
             .iter()
-            .filter(|((of, _), _)| vhost.is_none_or(|vhost| *of == *vhost));
-        let wanted = in_vhost.filter(|((_, of), _)| name.is_none_or(|name| *of == *name));
+            .filter(|((exchange_vhost, exchange_name), _)| {
+                vhost.is_none_or(|vhost| *exchange_vhost == *vhost)
+                    && name.is_none_or(|name| *exchange_name == *name)
+            });
         let spans = spans.for_rows(wanted.clone().count());
         wanted
             .map(|(key, messages)| (key.clone(), messages.read(clock, spans.msg_rates)))
@@ -308,13 +325,9 @@ impl Statistics {
 
     /// The network traffic of a connection.
     pub fn traffic(&self, session: u64, spans: Spans) -> Option<Reading<Traffic>> {
-        Some(
-            self.clients()
-                .connections
-                .get(&session)?
-                .traffic
-                .read(self.clock(), spans.data_rates),
-        )
+        let clients = self.clients.lock();
+        let connection = clients.connections.get(&session)?;
+        Some(connection.traffic.read(self.clock(), spans.data_rates))
     }
 
     /// A channel's message counters, and since when it is idle, if it was not active in the last
@@ -326,7 +339,7 @@ impl Statistics {
         spans: Spans,
     ) -> Option<(Reading<Messages>, Option<u64>)> {
         let clock = self.clock();
-        let clients = self.clients();
+        let clients = self.clients.lock();
         let channel = clients.connections.get(&session)?.channels.get(&number)?;
         let is_idle = channel.changed_ms + clock.interval_ms < clock.tick * clock.interval_ms;
         Some((
@@ -337,40 +350,36 @@ impl Statistics {
 
     /// The session id, traffic and gauges of each connection that has logged in.
     pub fn connections(&self) -> Vec<(u64, (Traffic, ClientGauges))> {
-        let clients = self.clients();
-        let open = clients
+        self.clients
+            .lock()
             .connections
             .iter()
-            .filter(|(_, connection)| !connection.vhost.is_empty());
-        open.map(|(session, connection)| (*session, (connection.traffic.now, connection.gauges)))
+            .filter(|(_, connection)| !connection.vhost.is_empty())
+            .map(|(session, connection)| (*session, (connection.traffic.now, connection.gauges)))
             .collect()
     }
 
-    /// The session id, number, vhost and gauges of each open channel, and its itemized counts if
-    /// they are wanted.
-    pub fn channels(
-        &self,
-        with_items: bool,
-    ) -> Vec<(u64, u16, VhostName, ClientGauges, Option<Items>)> {
-        let mut all = Vec::new();
-        for (session, connection) in &self.clients().connections {
+    /// The statistics of each open channel, with its itemized counts if `with_items`.
+    pub fn channels(&self, with_items: bool) -> Vec<OpenChannel> {
+        let mut channels = Vec::new();
+        for (session, connection) in &self.clients.lock().connections {
             for (number, channel) in &connection.channels {
-                let items = with_items.then(|| channel.items.clone());
-                all.push((
-                    *session,
-                    *number,
-                    connection.vhost.clone(),
-                    channel.gauges,
-                    items,
-                ));
+                channels.push(OpenChannel {
+                    session: *session,
+                    number: *number,
+                    vhost: connection.vhost.clone(),
+                    gauges: channel.gauges,
+                    items: with_items.then(|| channel.items.clone()),
+                });
             }
         }
-        all
+        channels
     }
 
     /// The publishes of this node's clients in each vhost, by exchange and queue.
     pub fn routes(&self) -> Vec<(VhostName, Items)> {
-        self.clients()
+        self.clients
+            .lock()
             .vhosts
             .iter()
             .map(|(name, vhost)| (name.clone(), vhost.routes.clone()))
@@ -379,18 +388,19 @@ impl Statistics {
 
     /// The login attempts on this node.
     pub fn logins(&self) -> Vec<(LoginSource, Logins)> {
-        self.clients().logins.clone().into_iter().collect()
+        self.clients.lock().logins.clone().into_iter().collect()
     }
 }
 
 impl Logins {
-    /// The attempts with one protocol, from all `sources`.
+    /// The sum of the login attempts with `protocol`, over all `sources`.
     pub fn with_protocol(protocol: &str, sources: &[(LoginSource, Self)]) -> Self {
         let mut sum = Self::default();
-        sources
-            .iter()
-            .filter(|(source, _)| source.protocol == protocol)
-            .for_each(|(_, logins)| sum.add(logins));
+        for (source, logins) in sources {
+            if source.protocol == protocol {
+                sum.add(logins);
+            }
+        }
         sum
     }
 }

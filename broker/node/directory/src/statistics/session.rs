@@ -21,28 +21,31 @@ const PERIOD_MS: u64 = 1_000;
 /// Throttles an actor's reports: it reports soon after any activity, but at most once per
 /// [`PERIOD_MS`]. An idle actor is not woken.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Pace {
+pub struct ReportThrottle {
+    /// The earliest time for the next report.
     next_ms: u64,
-    waits: bool,
+    /// Whether there was activity for which no report was due yet.
+    has_unreported_activity: bool,
 }
 
-impl Pace {
-    /// Whether a report is due now. If not, [`Pace::next_check_ms`] returns when it will be. Call
-    /// this after any activity.
+impl ReportThrottle {
+    /// Notes activity, and returns whether a report is due now. If so, the caller must report. If
+    /// not, [`ReportThrottle::next_check_ms`] returns when one will be due.
     #[inline]
     pub fn is_due(&mut self, now_ms: u64) -> bool {
         let is_due = now_ms >= self.next_ms;
         if is_due {
             self.next_ms = now_ms + PERIOD_MS;
         }
-        self.waits = !is_due;
+        self.has_unreported_activity = !is_due;
         is_due
     }
 
-    /// When to call [`Pace::is_due`] again if the actor stays idle.
+    /// When to call [`ReportThrottle::is_due`] again if the actor stays idle; `None` if all
+    /// activity is reported.
     #[inline]
     pub fn next_check_ms(&self) -> Option<u64> {
-        self.waits.then_some(self.next_ms)
+        self.has_unreported_activity.then_some(self.next_ms)
     }
 }
 
@@ -62,7 +65,7 @@ pub const SIZES: [u64; 8] = [
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
     pub messages: Messages,
-    /// The deliveries, gets and acks among them, by the queue's [`Kind`].
+    /// The deliveries, gets and acks among `messages`, by the queue's [`Kind`].
     pub by_kind: [Messages; 3],
     /// Messages received on channels in confirm mode.
     pub publish_confirm: u64,
@@ -76,18 +79,17 @@ pub struct Tally {
 }
 
 impl Tally {
+    /// Adds each counter of `other` to the same counter of this tally.
     pub(super) fn add(&mut self, other: &Self) {
         self.messages.add(&other.messages);
-        self.by_kind
-            .iter_mut()
-            .zip(&other.by_kind)
-            .for_each(|(sum, counted)| sum.add(counted));
+        for (sum, counts) in self.by_kind.iter_mut().zip(&other.by_kind) {
+            sum.add(counts);
+        }
         self.publish_confirm += other.publish_confirm;
         self.routed += other.routed;
-        self.sizes
-            .iter_mut()
-            .zip(other.sizes)
-            .for_each(|(sum, count)| *sum += count);
+        for (sum, count) in self.sizes.iter_mut().zip(other.sizes) {
+            *sum += count;
+        }
         self.bytes += other.bytes;
     }
 }
@@ -129,14 +131,17 @@ pub struct ChannelReport {
 pub struct SessionTally {
     /// The next report; `None` until something is counted for it.
     next: Option<Box<SessionReport>>,
-    /// The `traffic` and `send_pend` of the last one.
-    reported: (Traffic, u64),
+    /// The `traffic` of the last report.
+    reported_traffic: Traffic,
+    /// The `send_pend` of the last report.
+    reported_send_pend: u64,
     quota: SessionQuota,
-    pub pace: Pace,
+    /// Decides when the next report is due.
+    pub pace: ReportThrottle,
 }
 
 impl SessionTally {
-    /// The next report.
+    /// The report that is being collected, for adding counts to it.
     #[inline]
     pub fn report(&mut self) -> &mut SessionReport {
         self.next.get_or_insert_default()
@@ -146,27 +151,29 @@ impl SessionTally {
     pub fn end_channel(&mut self, mut channel: ChannelTally) {
         let (_, items) = channel.take(self);
         self.quota.release(&items);
-        self.next
-            .get_or_insert_default()
-            .ended_routes
-            .count_routes(&items, &mut self.quota);
-        self.report().churn.channel_closed += 1;
+
+        let report = self.next.get_or_insert_default();
+        report.ended_routes.count_routes(&items, &mut self.quota);
+        report.churn.channel_closed += 1;
     }
 
     /// Whether the traffic or `send_pend` have changed since the last report, or a channel has
     /// closed.
     pub fn has_changed(&self, traffic: Traffic, send_pend: u64) -> bool {
-        self.reported != (traffic, send_pend)
-            || self
-                .next
-                .as_ref()
-                .is_some_and(|next| next.churn.channel_closed > 0)
+        let has_closed_channel = self
+            .next
+            .as_ref()
+            .is_some_and(|next| next.churn.channel_closed > 0);
+        traffic != self.reported_traffic
+            || send_pend != self.reported_send_pend
+            || has_closed_channel
     }
 
     /// Takes the report, after [`ChannelTally::report`] of each channel, and begins the next one.
     pub fn take_report(&mut self, traffic: Traffic, send_pend: u64) -> SessionReport {
         self.quota = SessionQuota::default();
-        self.reported = (traffic, send_pend);
+        self.reported_traffic = traffic;
+        self.reported_send_pend = send_pend;
         SessionReport {
             traffic,
             send_pend,
@@ -179,16 +186,25 @@ impl SessionTally {
 #[derive(Debug, Default)]
 pub struct ChannelTally {
     pub has_published: bool,
-    /// So many confirms are for commands that the client does not see as publishes.
+    /// The number of coming confirms that are not counted, because they are for commands that the
+    /// client does not see as publishes.
     pub uncounted_confirms: usize,
     /// Attributes confirms to exchanges. Each entry is the first sequence number of consecutive
     /// publishes to one exchange; the last entry is the current exchange.
     exchanges: VecDeque<(u64, ExchangeName)>,
-    /// The sequence number of each unconfirmed bundle, and how many messages it has beside the one
-    /// that its confirm counts.
-    bundles: VecDeque<(u64, u64)>,
-    /// `None` if nothing was counted since the last report.
+    /// The unconfirmed bundles, by ascending sequence number.
+    bundles: VecDeque<UnconfirmedBundle>,
+    /// The counts since the last report; `None` if nothing was counted.
     deltas: Option<Box<Deltas>>,
+}
+
+/// Messages for a stream that were published together, and get one confirm.
+#[derive(Debug)]
+struct UnconfirmedBundle {
+    /// The sequence number of the bundle's confirm.
+    number: u64,
+    /// How many messages the bundle has beside the one that its confirm counts.
+    further_messages: u64,
 }
 
 /// The routing outcome of a publish.
@@ -247,92 +263,107 @@ impl ChannelTally {
     ) {
         self.has_published = true;
         let deltas = self.deltas.get_or_insert_default();
-        deltas.exchange(session, exchange).publish += 1;
-        *deltas.targets(session, targets) += 1;
+        deltas.select_exchange(session, exchange).publish += 1;
+        deltas.count_routed(session, targets, 1);
         match outcome {
             RoutingOutcome::Routed(copies) => deltas.copies += copies as u64,
-            RoutingOutcome::Returned => deltas.of_exchange.return_unroutable += 1,
-            RoutingOutcome::Dropped => deltas.of_exchange.drop_unroutable += 1,
+            RoutingOutcome::Returned => deltas.exchange_counts.return_unroutable += 1,
+            RoutingOutcome::Dropped => deltas.exchange_counts.drop_unroutable += 1,
         }
+
         let tally = &mut session.report().tally;
         tally.sizes[size_class(size)] += 1;
         tally.bytes += size as u64;
+
         let Some(number) = confirm else { return };
         tally.publish_confirm += 1;
-        if self
+        let is_other_exchange = self
             .exchanges
             .back()
-            .is_none_or(|(_, last)| *last != *exchange)
-        {
+            .is_none_or(|(_, last)| *last != *exchange);
+        if is_other_exchange {
             self.exchanges.push_back((number, deltas.exchange.clone()));
         }
     }
 
-    /// Counts a bundle for a stream with this many messages and bytes, as publishes to the default
-    /// exchange.
+    /// Counts a bundle of `message_count` messages for `stream`, as publishes to the default
+    /// exchange. The messages have `bytes` together, and one confirm with the number `confirm`.
     pub fn append(
         &mut self,
         session: &mut SessionTally,
         stream: GroupId,
-        (messages, bytes): (u32, usize),
+        message_count: u32,
+        bytes: usize,
         confirm: u64,
     ) {
+        // The first message counts like any publish. All are taken to have the average size.
         let targets = Arc::from([stream]);
-        let size = bytes / messages.max(1) as usize;
-        self.publish(
-            session,
-            "",
-            &targets,
-            size,
-            RoutingOutcome::Routed(1),
-            Some(confirm),
-        );
+        let average_size = bytes / message_count.max(1) as usize;
+        let outcome = RoutingOutcome::Routed(1);
+        self.publish(session, "", &targets, average_size, outcome, Some(confirm));
+
+        let further_messages = u64::from(message_count.saturating_sub(1));
         let deltas = self.deltas.get_or_insert_default();
-        let more = u64::from(messages.saturating_sub(1));
-        deltas.exchange(session, "").publish += more;
-        *deltas.targets(session, &targets) += more;
-        deltas.copies += more;
+        deltas.select_exchange(session, "").publish += further_messages;
+        deltas.count_routed(session, &targets, further_messages);
+        deltas.copies += further_messages;
+
         let tally = &mut session.report().tally;
-        tally.sizes[size_class(size)] += more;
-        (tally.bytes, tally.publish_confirm) = (
-            tally.bytes + (bytes - size) as u64,
-            tally.publish_confirm + more,
-        );
-        self.bundles.push_back((confirm, more));
+        tally.sizes[size_class(average_size)] += further_messages;
+        tally.bytes += (bytes - average_size) as u64;
+        tally.publish_confirm += further_messages;
+        self.bundles.push_back(UnconfirmedBundle {
+            number: confirm,
+            further_messages,
+        });
     }
 
-    /// Counts the confirms for `numbers`. No publish below `lowest` is still unconfirmed.
-    pub fn confirm(&mut self, session: &mut SessionTally, numbers: &[u64], lowest: u64) {
+    /// Counts the confirms with the sequence numbers `numbers`, each for the exchange of its
+    /// publish. No publish below `lowest_unconfirmed` is still unconfirmed.
+    pub fn confirm(
+        &mut self,
+        session: &mut SessionTally,
+        numbers: &[u64],
+        lowest_unconfirmed: u64,
+    ) {
         let deltas = self.deltas.get_or_insert_default();
         let uncounted = self.uncounted_confirms.min(numbers.len());
         self.uncounted_confirms -= uncounted;
+
         // With one exchange, all confirms are counted at once.
-        for same in numbers[uncounted..].chunks(if self.exchanges.len() == 1 {
+        let chunk_len = if self.exchanges.len() == 1 {
             usize::MAX
         } else {
             1
-        }) {
-            let after = self
+        };
+        for chunk in numbers[uncounted..].chunks(chunk_len) {
+            let next_run = self
                 .exchanges
-                .partition_point(|(first, _)| *first <= same[0]);
-            if let Some((_, exchange)) = self.exchanges.get(after.saturating_sub(1)) {
-                deltas.exchange(session, exchange).confirm += same.len() as u64;
+                .partition_point(|(first_number, _)| *first_number <= chunk[0]);
+            if let Some((_, exchange)) = self.exchanges.get(next_run.saturating_sub(1)) {
+                deltas.select_exchange(session, exchange).confirm += chunk.len() as u64;
             }
         }
+
         if !self.bundles.is_empty() {
-            let found = numbers.iter().filter_map(|number| {
-                self.bundles
-                    .binary_search_by_key(number, |(number, _)| *number)
-                    .ok()
-            });
-            deltas.exchange(session, "").confirm += found.map(|at| self.bundles[at].1).sum::<u64>();
-            self.bundles
-                .drain(..self.bundles.partition_point(|(number, _)| *number < lowest));
+            let default_exchange = deltas.select_exchange(session, "");
+            for number in numbers {
+                if let Ok(position) = self
+                    .bundles
+                    .binary_search_by_key(number, |bundle| bundle.number)
+                {
+                    default_exchange.confirm += self.bundles[position].further_messages;
+                }
+            }
+            let confirmed_count = self
+                .bundles
+                .partition_point(|bundle| bundle.number < lowest_unconfirmed);
+            self.bundles.drain(..confirmed_count);
         }
-        while self
-            .exchanges
-            .get(1)
-            .is_some_and(|(first, _)| *first <= lowest)
+
+        // Forget each run of publishes to one exchange once it is confirmed up to the next run.
+        while let Some((next_run_start, _)) = self.exchanges.get(1)
+            && *next_run_start <= lowest_unconfirmed
         {
             self.exchanges.pop_front();
         }
@@ -348,12 +379,12 @@ impl ChannelTally {
         kind: Kind,
     ) -> &mut Messages {
         let deltas = self.deltas.get_or_insert_default();
-        if (deltas.queue, deltas.kind) != (group, kind) {
+        if deltas.queue != group || deltas.kind != kind {
             deltas.flush_queue(session);
             deltas.queue = group;
             deltas.kind = kind;
         }
-        &mut deltas.of_queue
+        &mut deltas.queue_counts
     }
 }
 
@@ -362,91 +393,108 @@ impl ChannelTally {
 /// counts to all sums.
 #[derive(Debug, Default)]
 struct Deltas {
+    /// The sum of all flushed counts.
     total: Messages,
+    /// The flushed counts by exchange, route and queue.
     items: Items,
+    /// The most recently used exchange.
     exchange: ExchangeName,
-    of_exchange: Messages,
+    /// The counts for `exchange` that are not flushed yet.
+    exchange_counts: Messages,
     /// Copies that `exchange` has routed.
     copies: u64,
+    /// The queues to which the latest publish was routed.
     targets: Arc<[GroupId]>,
     /// Publishes to `exchange` that were routed to `targets`.
-    of_targets: u64,
+    routed_to_targets: u64,
+    /// The most recently used queue.
     queue: GroupId,
     kind: Kind,
-    of_queue: Messages,
+    /// The counts for `queue` that are not flushed yet.
+    queue_counts: Messages,
 }
 
 impl Deltas {
+    /// Makes `name` the current exchange, and returns its counters. Flushes the counts of another
+    /// exchange first.
     #[inline]
-    fn exchange(&mut self, session: &mut SessionTally, name: &str) -> &mut Messages {
+    fn select_exchange(&mut self, session: &mut SessionTally, name: &str) -> &mut Messages {
         if self.exchange != *name {
             self.flush_exchange(session);
-            let known = session.report().exchanges.get_key_value(name);
-            self.exchange = known.map_or_else(|| name.into(), |(known, _)| known.clone());
+            // Reuse the name in the session's report, if it is there, to save an allocation.
+            self.exchange = match session.report().exchanges.get_key_value(name) {
+                Some((known_name, _)) => known_name.clone(),
+                None => name.into(),
+            };
         }
-        &mut self.of_exchange
+        &mut self.exchange_counts
     }
 
+    /// Counts `publishes` that the current exchange has routed to `targets`. Flushes the count for
+    /// other targets first.
     #[inline]
-    fn targets(&mut self, session: &mut SessionTally, targets: &Arc<[GroupId]>) -> &mut u64 {
+    fn count_routed(
+        &mut self,
+        session: &mut SessionTally,
+        targets: &Arc<[GroupId]>,
+        publishes: u64,
+    ) {
         if !Arc::ptr_eq(&self.targets, targets) {
             if self.targets != *targets {
                 self.flush_targets(session);
             }
             self.targets = Arc::clone(targets);
         }
-        &mut self.of_targets
+        self.routed_to_targets += publishes;
     }
 
+    /// Moves the counts of the current exchange and its targets into the sums of the channel and
+    /// the session.
     fn flush_exchange(&mut self, session: &mut SessionTally) {
-        let counted = std::mem::take(&mut self.of_exchange);
+        let counts = std::mem::take(&mut self.exchange_counts);
         let publish_out = std::mem::take(&mut self.copies);
-        if counted == Messages::default() {
+        if counts == Messages::default() {
             return;
         }
-        self.total.add(&counted);
-        self.items.count(
-            &Item::Exchange(self.exchange.clone()),
-            &counted,
-            &mut session.quota,
-        );
+
+        self.total.add(&counts);
+        let item = Item::Exchange(self.exchange.clone());
+        self.items.count(&item, &counts, &mut session.quota);
         self.flush_targets(session);
-        let of_session = session
-            .report()
-            .exchanges
-            .entry(self.exchange.clone())
-            .or_default();
-        of_session.add(&ExchangeMessages {
+
+        let report = session.report();
+        let exchange_sum = report.exchanges.entry(self.exchange.clone()).or_default();
+        exchange_sum.add(&ExchangeMessages {
             publish_out,
-            ..counted.into()
+            ..counts.into()
         });
-        session.report().tally.routed += publish_out;
+        report.tally.routed += publish_out;
     }
 
+    /// Moves the count of the current targets into the channel's counts by route.
     fn flush_targets(&mut self, session: &mut SessionTally) {
-        let counted = Messages {
-            publish: std::mem::take(&mut self.of_targets),
+        let counts = Messages {
+            publish: std::mem::take(&mut self.routed_to_targets),
             ..Messages::default()
         };
-        if counted.publish > 0 {
-            for group in self.targets.iter() {
-                self.items.count(
-                    &Item::Route(self.exchange.clone(), *group),
-                    &counted,
-                    &mut session.quota,
-                );
-            }
+        if counts.publish == 0 {
+            return;
+        }
+        for group in self.targets.iter() {
+            let item = Item::Route(self.exchange.clone(), *group);
+            self.items.count(&item, &counts, &mut session.quota);
         }
     }
 
+    /// Moves the counts of the current queue into the sums of the channel and the session.
     fn flush_queue(&mut self, session: &mut SessionTally) {
-        let mut counted = std::mem::take(&mut self.of_queue);
-        counted.deliver_get =
-            counted.deliver + counted.deliver_no_ack + counted.get + counted.get_no_ack;
-        self.total.add(&counted);
+        let mut counts = std::mem::take(&mut self.queue_counts);
+        counts.deliver_get =
+            counts.deliver + counts.deliver_no_ack + counts.get + counts.get_no_ack;
+        self.total.add(&counts);
         self.items
-            .count(&Item::Queue(self.queue), &counted, &mut session.quota);
-        session.report().tally.by_kind[self.kind as usize].add(&counted);
+            .count(&Item::Queue(self.queue), &counts, &mut session.quota);
+        session.report().tally.by_kind[self.kind as usize].add(&counts);
     }
 }
 
@@ -581,7 +629,7 @@ mod tests {
 
     #[test]
     fn an_idle_actor_is_not_woken_and_reports_nothing() {
-        let mut pace = Pace::default();
+        let mut pace = ReportThrottle::default();
         assert!(pace.is_due(10));
         assert_eq!(pace.next_check_ms(), None);
         assert!(!pace.is_due(20));

@@ -18,7 +18,7 @@ use warren_cluster::group::{Error, Event, is_routine};
 use warren_cluster::inline::{self, Job, Thread};
 use warren_directory::clock::own_ms;
 use warren_directory::directory::Inbound;
-use warren_directory::fairness::{FilterTurn, Turn};
+use warren_directory::fairness::{ActorTurn, FilterTurn};
 use warren_directory::fatal;
 use warren_directory::mailbox::{Mailbox, MailboxRef, Refused, force_send_to};
 
@@ -46,7 +46,7 @@ static FIRST_TICK: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// The actor that runs one replica of a durable queue.
 pub struct QueueActor {
     shared: Arc<Shared>,
-    turn: Turn,
+    turn: ActorTurn,
 }
 
 /// What the actor shares with the senders, for whom it is the mailbox.

@@ -27,7 +27,7 @@ use warren_machines::metadata::{Bootstrap, Catalog, Change, Exchange, GROUP, Que
 use super::exchange::ExchangeActor;
 use super::metadata::{
     Announcement, CutOff, ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup,
-    TICK_MS, Updates,
+    TICK_MS, Unpublished, Updates,
 };
 use super::owner::{Owner, OwnerEvent};
 use super::sweep::actor::{self as sweep_actor, SweepActor};
@@ -41,12 +41,12 @@ use crate::queue::transient::{Pool, TransientQueue};
 use crate::queue::{Affinity, Kinds};
 use crate::replicas::orphans::Orphans;
 
-const MAILBOX: usize = 4_096;
+const MAILBOX_CAPACITY: usize = 4_096;
 const TICK: Duration = Duration::from_millis(TICK_MS);
 /// An unreachable node counts as down after one minute: see [`Setup::down_after_ticks`].
-const SILENT_TICKS: u32 = 600;
-/// The interval between sweeps for exclusive queues that outlived their connections.
-const SWEEP: Duration = Duration::from_secs(1);
+const DOWN_AFTER_TICKS: u32 = 600;
+/// The interval between searches for exclusive queues that outlived their connections.
+const ORPHAN_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The node's services and settings that the actor needs.
 pub struct Environment {
@@ -81,7 +81,9 @@ pub struct Environment {
     pub arbiters: Vec<ArbiterHandle>,
     /// The initial metadata of a new cluster.
     pub bootstrap: Bootstrap,
+    /// What this node announces about itself when it starts.
     pub announce: Announcement,
+    /// The rules by which the leader's reconciler places and moves queues.
     pub reconciler: Rules,
     /// The resource alarms of all nodes.
     pub alarms: Arc<Alarms>,
@@ -89,20 +91,57 @@ pub struct Environment {
     pub skipped_entries: Vec<u64>,
     /// Options of the queues' groups.
     pub queue_options: Options,
+    /// When idle replicas give up their actors.
     pub dormancy: Dormancy,
-    /// `None` if leaders do not follow their clients.
+    /// When a queue's leader moves to the node of its clients; `None` if leaders do not.
     pub affinity: Option<Affinity>,
     /// The thread of the sweep.
     pub sweep_arbiter: ArbiterHandle,
     /// Where transient queues keep their messages.
     pub transient_pool: Pool,
+    /// The kinds of queues that this node can run.
     pub kinds: Kinds,
     /// Becomes true once this incarnation is recorded as alive in the metadata.
     pub ready: watch::Sender<bool>,
     /// Whether this node is draining.
     pub drains: watch::Sender<bool>,
-    /// See [`MetadataReplica::cut_off`].
+    /// Why the node must close its clients' connections and accept no new ones, if it must.
     pub cut_off: watch::Sender<Option<CutOff>>,
+}
+
+impl Environment {
+    /// The setup of the metadata replica, which submits its own changes through `client`.
+    fn metadata_setup(&self, client: MetadataClient) -> Setup {
+        let founds_alone_after_ticks = self
+            .founds_alone_after
+            .as_millis()
+            .div_ceil(TICK.as_millis()) as u64;
+        Setup {
+            client,
+            directory: self.directory.clone(),
+            io: self.io.clone(),
+            members: self.members.clone(),
+            peers: self.peers.clone(),
+            seeds: self.seeds.clone(),
+            placement_epoch: self.placement_epoch,
+            recovery_epoch: self.recovery_epoch,
+            founds_alone_after_ticks,
+            was_member: self.was_member,
+            membership: self.membership.clone(),
+            recovery: self.recovery.clone(),
+            bootstrap: self.bootstrap.clone(),
+            announce: self.announce.clone(),
+            reconciler: self.reconciler,
+            alarms: self.alarms.clone(),
+            down_after_ticks: DOWN_AFTER_TICKS,
+            options: Options {
+                skipped_entries: self.skipped_entries.clone(),
+                disk_space: self.queue_options.disk_space.clone(),
+                panics_on: self.queue_options.panics_on.clone(),
+                ..Options::default()
+            },
+        }
+    }
 }
 
 /// Assigns actors to this node's threads, round-robin.
@@ -119,8 +158,10 @@ impl Threads {
         }
     }
 
+    /// The thread for the next actor.
     fn next(&self) -> &ArbiterHandle {
-        &self.arbiters[self.next.fetch_add(1, Ordering::Relaxed) % self.arbiters.len()]
+        let count = self.next.fetch_add(1, Ordering::Relaxed);
+        &self.arbiters[count % self.arbiters.len()]
     }
 }
 
@@ -164,6 +205,7 @@ impl Start for Starter {
 pub struct ReplicasActor {
     metadata: MetadataReplica,
     queues: Owner,
+    /// The exchanges' actors, by the exchanges' ids. An actor stops when its address is dropped.
     exchanges: FxHashMap<u64, Addr<ExchangeActor>>,
     threads: Threads,
     orphans: Orphans,
@@ -178,112 +220,82 @@ impl ReplicasActor {
     /// Opens the metadata replica and starts the actor on the caller's arbiter. Returns the actor's
     /// address, a client for submitting metadata changes, and the sweep's mailbox.
     pub fn start_here(env: Environment) -> (Addr<Self>, MetadataClient, MailboxRef<SweepEvent>) {
-        let (sweep_tx, sweep_rx) = channel::channel(sweep_actor::MAILBOX);
+        let (sweep_tx, sweep_rx) = channel::channel(sweep_actor::MAILBOX_CAPACITY);
         let sweep: MailboxRef<SweepEvent> = Arc::new(Addr::<SweepActor>::new(sweep_tx).recipient());
-        let mut client = None;
-        let address = Self::create(|ctx| {
-            ctx.set_mailbox_capacity(MAILBOX);
-            let handle = MetadataClient::new(
-                env.view.clone(),
-                env.announce.process,
-                ctx.address().recipient(),
-            );
-            client = Some(handle.clone());
-            let setup = Setup {
-                client: handle.clone(),
-                directory: env.directory.clone(),
-                io: env.io.clone(),
-                members: env.members,
-                peers: env.peers,
-                seeds: env.seeds,
-                placement_epoch: env.placement_epoch,
-                recovery_epoch: env.recovery_epoch,
-                founds_alone_after_ticks: env
-                    .founds_alone_after
-                    .as_millis()
-                    .div_ceil(TICK.as_millis()) as u64,
-                was_member: env.was_member,
-                membership: env.membership,
-                recovery: env.recovery,
-                bootstrap: env.bootstrap,
-                announce: env.announce.clone(),
-                reconciler: env.reconciler,
-                alarms: env.alarms,
-                down_after_ticks: SILENT_TICKS,
-                options: Options {
-                    skipped_entries: env.skipped_entries.clone(),
-                    disk_space: env.queue_options.disk_space.clone(),
-                    panics_on: env.queue_options.panics_on.clone(),
-                    ..Options::default()
-                },
-            };
-            let metadata = match MetadataReplica::open(setup, own_ms()) {
-                Ok(replica) => replica,
-                Err(error) => fatal::stop_group(&error),
-            };
-            let node_incarnation = env.announce.process;
-            let starter = Starter {
-                threads: Threads::new(env.arbiters.clone()),
-                client: handle.clone(),
-                directory: env.directory.clone(),
-                panics_on: env.queue_options.panics_on.clone(),
-                transient_pool: Arc::new(env.transient_pool),
-                kinds: env.kinds.clone(),
-            };
-            let queues = Arc::new(environment::Environment {
-                directory: env.directory.clone(),
-                metadata: handle.clone(),
-                io: env.io,
-                options: env.queue_options,
-                kinds: env.kinds,
-                dormancy: env.dormancy,
-                affinity: env.affinity,
-                reads_head_messages: true,
-                start: Box::new(starter),
-                sweep: sweep.clone(),
-                awake: AtomicUsize::new(0),
-            });
-            let sweeper = SweepActor::new(Sweep::new(queues.clone(), Pace::default()));
-            env.sweep_arbiter
-                .spawn_fn(move || drop(Context::with_receiver(sweep_rx).run(sweeper)));
-            let notices = Arc::new(ctx.address().recipient());
-            Self {
-                metadata,
-                queues: Owner::new(queues, notices, &env.skipped_entries),
-                exchanges: FxHashMap::default(),
-                threads: Threads::new(env.arbiters),
-                orphans: Orphans::new(node_incarnation),
-                client: handle,
-                directory: env.directory,
-                ready: env.ready,
-                drains: env.drains,
-                cut_off: env.cut_off,
-            }
+
+        let mut ctx = Context::new();
+        ctx.set_mailbox_capacity(MAILBOX_CAPACITY);
+        let process = env.announce.process;
+        let client = MetadataClient::new(env.view.clone(), process, ctx.address().recipient());
+        let metadata = match MetadataReplica::open(env.metadata_setup(client.clone()), own_ms()) {
+            Ok(replica) => replica,
+            Err(error) => fatal::stop_group(&error),
+        };
+
+        let starter = Starter {
+            threads: Threads::new(env.arbiters.clone()),
+            client: client.clone(),
+            directory: env.directory.clone(),
+            panics_on: env.queue_options.panics_on.clone(),
+            transient_pool: Arc::new(env.transient_pool),
+            kinds: env.kinds.clone(),
+        };
+        let queue_environment = Arc::new(environment::Environment {
+            directory: env.directory.clone(),
+            metadata: client.clone(),
+            io: env.io,
+            options: env.queue_options,
+            kinds: env.kinds,
+            dormancy: env.dormancy,
+            affinity: env.affinity,
+            reads_head_messages: true,
+            start: Box::new(starter),
+            sweep: sweep.clone(),
+            awake: AtomicUsize::new(0),
         });
-        let client = client.expect("the actor's constructor has run");
-        (address, client, sweep)
+
+        let sweeper = SweepActor::new(Sweep::new(queue_environment.clone(), Pace::default()));
+        env.sweep_arbiter.spawn_fn(move || {
+            Context::with_receiver(sweep_rx).run(sweeper);
+        });
+
+        let notices = Arc::new(ctx.address().recipient());
+        let actor = Self {
+            metadata,
+            queues: Owner::new(queue_environment, notices, &env.skipped_entries),
+            exchanges: FxHashMap::default(),
+            threads: Threads::new(env.arbiters),
+            orphans: Orphans::new(process),
+            client: client.clone(),
+            directory: env.directory,
+            ready: env.ready,
+            drains: env.drains,
+            cut_off: env.cut_off,
+        };
+        (ctx.run(actor), client, sweep)
     }
 
+    /// Lets the metadata replica do its pending work, and carries out the rollout that results.
+    /// Stops the node if the replica fails or panics.
     fn drive(&mut self, ctx: &mut Context<Self>) {
         let rollout = match contain(|| self.metadata.drive(own_ms())) {
             Ok(Ok(rollout)) => rollout,
             Ok(Err(error)) => fatal::stop_group(&error),
             Err(panic) => fatal::broken_metadata(self.metadata.core().status().applied, &panic),
         };
-        match rollout {
-            Some(rollout) => self.carry_out(rollout, ctx),
-            // Only now is the catalog published that includes the joining.
-            None if self.metadata.has_joined() && !*self.ready.borrow() => {
-                self.client.note_advance(own_ms());
-                self.ready.send_replace(true);
-            }
-            None => {}
+        if let Some(rollout) = rollout {
+            self.carry_out(rollout, ctx);
+        } else if self.metadata.has_joined() && !*self.ready.borrow() {
+            // Only now that no rollout is pending is the catalog published that includes the
+            // joining.
+            self.client.note_advance(own_ms());
+            self.ready.send_replace(true);
         }
     }
 
     /// Stops the node if it has a membership conflict with the existing cluster, and restarts it if
     /// its incarnation is too low.
-    fn check(&self) {
+    fn check_membership(&self) {
         if let Some(conflict) = self.metadata.conflict() {
             fatal::membership_conflict(conflict);
         }
@@ -295,39 +307,37 @@ impl ReplicasActor {
     /// Performs the effects of applied entries in order: updates the exchanges, publishes the
     /// catalog, then updates the queues. The actor handles no other message meanwhile.
     fn carry_out(&mut self, rollout: Rollout, ctx: &mut Context<Self>) {
-        let Rollout {
-            exchanges,
-            updates,
-            applied,
-        } = rollout;
-        for step in exchanges {
+        for step in rollout.exchanges {
             match step {
                 ExchangeStep::Reset => self.exchanges.clear(),
                 ExchangeStep::Begin(exchange) => self.start_exchange(exchange),
-                ExchangeStep::End(id) => drop(self.exchanges.remove(&id)),
+                ExchangeStep::End(id) => {
+                    self.exchanges.remove(&id);
+                }
             }
         }
-        let updates = self.send(updates, applied.catalog());
-        ctx.wait(
-            join_all(updates)
-                .into_actor(self)
-                .map(move |_, actor, ctx| {
-                    let decisions = actor.metadata.publish(applied);
-                    actor.queues.reconcile(decisions);
-                    actor.metadata.finish_rollout();
-                    actor.check();
-                    if actor.metadata.is_forgotten() {
-                        fatal::forgotten(
-                            "the metadata say that the node was removed from its cluster",
-                        );
-                    }
-                    let drains = actor.metadata.drains();
-                    actor
-                        .drains
-                        .send_if_modified(|known| std::mem::replace(known, drains) != drains);
-                    actor.drive(ctx);
-                }),
-        );
+
+        let applied = rollout.applied;
+        let exchange_updates = self.update_exchanges(rollout.updates, applied.catalog());
+        let completion = join_all(exchange_updates)
+            .into_actor(self)
+            .map(move |_, actor, ctx| actor.complete_rollout(applied, ctx));
+        ctx.wait(completion);
+    }
+
+    /// Publishes a rollout's catalog and updates the queues, once the exchanges have their new
+    /// bindings. Stops the node if the catalog says that it was removed.
+    fn complete_rollout(&mut self, applied: Unpublished, ctx: &mut Context<Self>) {
+        let decisions = self.metadata.publish(applied);
+        self.queues.reconcile(decisions);
+        self.metadata.finish_rollout();
+
+        self.check_membership();
+        if self.metadata.is_forgotten() {
+            fatal::forgotten("the metadata say that the node was removed from its cluster");
+        }
+        send_if_changed(&self.drains, self.metadata.is_draining());
+        self.drive(ctx);
     }
 
     fn start_exchange(&mut self, exchange: Arc<Exchange>) {
@@ -336,17 +346,58 @@ impl ReplicasActor {
         self.exchanges.insert(id, actor);
     }
 
-    /// Sends each exchange its binding changes in order. The futures complete once connections can
-    /// see the changes.
-    fn send(&self, updates: Updates, catalog: &Catalog) -> Vec<impl Future<Output = ()> + use<>> {
+    /// Returns a future for each exchange in `updates` that still exists. It sends the exchange its
+    /// binding changes in order, and completes once connections can see them.
+    fn update_exchanges(
+        &self,
+        updates: Updates,
+        catalog: &Catalog,
+    ) -> Vec<impl Future<Output = ()> + use<>> {
         let catalog = Arc::new(catalog.clone());
-        let known = updates
-            .into_iter()
-            .filter_map(|(id, updates)| Some((self.exchanges.get(&id)?.clone(), updates)));
-        known
-            .map(|(actor, updates)| ExchangeActor::apply(actor, updates, Arc::clone(&catalog)))
-            .collect()
+        let mut futures = Vec::new();
+        for (id, updates) in updates {
+            if let Some(actor) = self.exchanges.get(&id) {
+                futures.push(ExchangeActor::apply(
+                    actor.clone(),
+                    updates,
+                    Arc::clone(&catalog),
+                ));
+            }
+        }
+        futures
     }
+
+    /// Advances the metadata replica's timeouts, and tells the rest of the node its state.
+    fn tick(&mut self, ctx: &mut Context<Self>) {
+        self.metadata.tick();
+
+        send_if_changed(&self.cut_off, self.metadata.cut_off());
+        let leads = self.metadata.core().leader() == Some(self.directory.node());
+        self.client.set_leads(leads);
+        if self.metadata.is_advancing() {
+            self.client.note_advance(own_ms());
+        }
+
+        self.check_membership();
+        self.drive(ctx);
+    }
+
+    /// Requests the deletion of the exclusive queues whose connections on this node have closed.
+    fn delete_orphans(&mut self) {
+        let catalog = self.client.view().catalog();
+        let is_open = |session| self.directory.has_session(session);
+        let submit_end = |session| self.client.ask(Change::SessionEnded { session });
+        self.orphans.sweep(&catalog, is_open, submit_end);
+    }
+}
+
+/// Sets the value of a watch channel, and wakes its receivers only if the value has changed.
+fn send_if_changed<T: Copy + PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|current| {
+        let has_changed = *current != value;
+        *current = value;
+        has_changed
+    });
 }
 
 impl Actor for ReplicasActor {
@@ -355,27 +406,9 @@ impl Actor for ReplicasActor {
     fn started(&mut self, ctx: &mut Self::Context) {
         self.directory
             .register(GROUP, Arc::new(ctx.address().recipient()));
-        ctx.run_interval(TICK, |actor, ctx| {
-            actor.metadata.tick();
-            let cut_off = actor.metadata.cut_off();
-            actor
-                .cut_off
-                .send_if_modified(|known| std::mem::replace(known, cut_off) != cut_off);
-            actor
-                .client
-                .set_leads(actor.metadata.core().leader() == Some(actor.directory.node()));
-            if actor.metadata.advances() {
-                actor.client.note_advance(own_ms());
-            }
-            actor.check();
-            actor.drive(ctx);
-        });
-        ctx.run_interval(SWEEP, |actor, _| {
-            let catalog = actor.client.view().catalog();
-            let lives = |session| actor.directory.has_session(session);
-            let end = |session| actor.client.ask(Change::SessionEnded { session });
-            actor.orphans.sweep(&catalog, lives, end);
-        });
+        ctx.run_interval(TICK, Self::tick);
+        ctx.run_interval(ORPHAN_SEARCH_INTERVAL, |actor, _| actor.delete_orphans());
+
         let rollout = self.metadata.begin();
         self.carry_out(rollout, ctx);
     }
@@ -408,7 +441,7 @@ impl Handler<PeerEvent> for ReplicasActor {
 
     fn handle(&mut self, message: PeerEvent, ctx: &mut Self::Context) {
         self.metadata.on_peer_event(message);
-        self.check();
+        self.check_membership();
         self.drive(ctx);
     }
 }

@@ -33,8 +33,9 @@ pub struct ExchangeRoutes {
     exchange: Arc<Exchange>,
     /// The matcher that connections use to route messages.
     matcher: Arc<Matcher>,
+    /// The number of bindings whose source is this exchange.
     bindings: usize,
-    /// Fault injection for tests: this many further calls of [`Self::change`] panic.
+    /// Fault injection for tests: this many further calls of [`Self::apply_to`] panic.
     #[cfg(test)]
     panics: std::cell::Cell<u32>,
 }
@@ -54,22 +55,22 @@ impl ExchangeActor {
     /// is the state after the last update.
     pub async fn apply(actor: Addr<Self>, updates: Vec<Update>, catalog: Arc<Catalog>) {
         for update in updates {
-            match actor.send(update).await {
-                Ok(Ok(())) => {}
-                Ok(Err(NeedsRebuild)) => {
-                    // The rebuild uses the catalog, which includes the remaining updates, so they
-                    // need not be sent. Sending fails only if the node is stopping.
-                    let _ = actor.send(Rebuild(catalog)).await;
-                    return;
-                }
-                Err(_) => return,
+            let Ok(result) = actor.send(update).await else {
+                // Sending fails only if the node is stopping.
+                return;
+            };
+            if let Err(NeedsRebuild) = result {
+                // The rebuild uses the catalog, which includes the remaining updates, so they need
+                // not be sent.
+                let _ = actor.send(Rebuild(catalog)).await;
+                return;
             }
         }
     }
 }
 
 impl ExchangeRoutes {
-    /// Starts without bindings.
+    /// Creates the routes of `exchange`, without bindings.
     pub fn new(exchange: Arc<Exchange>) -> Self {
         let matcher = Matcher::new(exchange.kind, &exchange.arguments.unpack());
         Self {
@@ -87,11 +88,17 @@ impl ExchangeRoutes {
             return Err(NeedsRebuild);
         }
         let mut matcher = Matcher::clone(&self.matcher);
-        if let Err(panic) = contain(|| self.change(&mut matcher, update)) {
-            let exchange = self.exchange.resource();
-            tracing::error!(%exchange, ?update, %panic, "an exchange has crashed; its routes are rebuilt");
+        let result = contain(|| self.apply_to(&mut matcher, update));
+        if let Err(panic) = result {
+            tracing::error!(
+                exchange = %self.exchange.resource(),
+                ?update,
+                %panic,
+                "an exchange has crashed; its routes are rebuilt"
+            );
             return Err(NeedsRebuild);
         }
+
         match update {
             Update::Bound(_) => self.bindings += 1,
             Update::Unbound(_) => self.bindings = self.bindings.saturating_sub(1),
@@ -109,18 +116,26 @@ impl ExchangeRoutes {
         let rebuilt = contain(|| {
             let mut matcher = Matcher::new(exchange.kind, &exchange.arguments.unpack());
             for binding in bindings() {
-                self.change(&mut matcher, &Update::Bound(Arc::clone(binding)));
+                self.apply_to(&mut matcher, &Update::Bound(Arc::clone(binding)));
             }
             matcher
         });
-        self.publish(rebuilt.unwrap_or_else(|panic| {
-            let exchange = exchange.resource();
-            tracing::error!(%exchange, %panic, "an exchange's routes cannot be rebuilt; it refuses messages");
-            Matcher::Failed
-        }));
+
+        match rebuilt {
+            Ok(matcher) => self.publish(matcher),
+            Err(panic) => {
+                tracing::error!(
+                    exchange = %exchange.resource(),
+                    %panic,
+                    "an exchange's routes cannot be rebuilt; it refuses messages"
+                );
+                self.publish(Matcher::Failed);
+            }
+        }
     }
 
-    fn change(&self, matcher: &mut Matcher, update: &Update) {
+    /// Adds the binding of `update` to `matcher`, or removes it from there.
+    fn apply_to(&self, matcher: &mut Matcher, update: &Update) {
         #[cfg(test)]
         self.panic_if_asked();
         let (Update::Bound(binding) | Update::Unbound(binding)) = update;
@@ -128,14 +143,15 @@ impl ExchangeRoutes {
         let rank = binding.rank(self.exchange.matching());
         match update {
             Update::Bound(_) => {
-                matcher.bind(&binding.routing_key, &arguments, &binding.target, rank)
+                matcher.bind(&binding.routing_key, &arguments, &binding.target, rank);
             }
             Update::Unbound(_) => {
-                matcher.unbind(&binding.routing_key, &arguments, &binding.target, rank)
+                matcher.unbind(&binding.routing_key, &arguments, &binding.target, rank);
             }
         }
     }
 
+    /// Makes connections route with `matcher` from now on.
     fn publish(&mut self, matcher: Matcher) {
         self.matcher = Arc::new(matcher);
         self.exchange.publish_routes(self.matcher.clone());

@@ -10,8 +10,8 @@
 //! request is repeated until it has been applied, so it may be logged twice; the machine skips
 //! duplicates.
 //!
-//! No actor and no clock: its shell, `replicas/actor.rs`, feeds it what arrives, tells it the time
-//! and carries out its rollouts.
+//! The replica has no actor and no clock: its shell, `replicas/actor.rs`, passes it the incoming
+//! messages and the time, and carries out its rollouts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use warren_cluster::group::{self, Error, Event, GroupCore, Options, Role};
 use warren_cluster::transport::{Introduction, Membership, Peer, PeerState, Port};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::alarms::Alarms;
-use warren_directory::directory::{Deleted, Directory, Inbound, SessionEvent};
+use warren_directory::directory::{Deleted, Directory, Inbound, Replica, SessionEvent};
 use warren_directory::events::{Author, Changes};
 use warren_directory::metadata::{MetadataClient, Shared, Submit};
 use warren_machines::metadata::reconciler::{Reconciler, Rules};
@@ -34,6 +34,7 @@ use warren_machines::metadata::{
 };
 use warren_proto::node::{Barrier, BarrierPassed, LeaseGrant, LeaseRequest};
 
+use self::barriers::Deferral;
 use super::exchange::Update;
 
 mod barriers;
@@ -53,26 +54,27 @@ pub const TICK_MS: u64 = 100;
 const REPEAT_TICKS: u32 = 5;
 /// A request fails if neither it nor any other request of this node was answered for this many
 /// ticks.
-const WAIT_TICKS: u32 = 100;
+const REQUEST_TIMEOUT_TICKS: u32 = 100;
 /// The interval in ticks at which the node resends "session ended" notices that queues have not
 /// acknowledged.
-const ENDS_TICKS: u64 = 10;
+const SESSION_ENDS_RETRY_TICKS: u64 = 10;
 /// Ticks after which [`Inbound::NodeLeaving`] expires.
 const LEAVING_TICKS: u32 = 50;
 /// Ticks that a node without data waits before it bootstraps a cluster with others that have no
 /// data either.
-const FOUNDS_AFTER_TICKS: u64 = 10;
+const BOOTSTRAP_AFTER_TICKS: u64 = 10;
 /// The limit for this node's unanswered requests.
-const WAITING_MAX: usize = 65_536;
-/// How many of them are sent to the leader at a time. The others wait their turn, because repeating
-/// all requests of a burst would keep the leader from finishing any.
-const SENT_MAX: usize = 256;
-/// An entry gets no further change once it has this size. No change needs an id for fewer than 16
-/// bytes.
+const OPEN_REQUESTS_MAX: usize = 65_536;
+/// How many of this node's unanswered requests are sent to the leader at a time. The others wait,
+/// because repeating all requests of a burst would keep the leader from finishing any.
+const SENT_REQUESTS_MAX: usize = 256;
+/// The size in bytes from which a log entry takes no further change. It keeps the entry within its
+/// limited number of ids, because a change has at least 16 bytes for each id that it needs.
 const ENTRY_BYTES_MAX: usize = 16 * warren_machines::metadata::IDS_MAX as usize;
-/// While so many entries are uncommitted, the leader collects changes for the next one. Each entry
-/// costs every node a copy of the paths that it changes in the catalog, and a barrier.
-const ENTRIES_AT_ONCE: u64 = 2;
+/// The number of uncommitted entries at which the leader stops proposing, and collects changes for
+/// the next entry. Each entry costs every node a copy of the paths that it changes in the catalog,
+/// and a barrier.
+const UNCOMMITTED_ENTRIES_MAX: u64 = 2;
 
 /// The node's services and settings that the replica needs.
 pub struct Setup {
@@ -107,7 +109,9 @@ pub struct Setup {
     pub recovery: Option<Recovery>,
     /// What the first leader puts into the metadata of a new cluster.
     pub bootstrap: Bootstrap,
+    /// What this node announces about itself when it starts.
     pub announce: Announcement,
+    /// The rules by which the leader's reconciler places and moves queues.
     pub reconciler: Rules,
     /// The resource alarms of all nodes.
     pub alarms: Arc<Alarms>,
@@ -121,13 +125,15 @@ pub struct Setup {
 /// What a node says about itself when it starts.
 #[derive(Clone, Debug)]
 pub struct Announcement {
+    /// The node's id and its current incarnation.
     pub process: NodeIncarnation,
     pub name: String,
+    /// The address at which the other nodes reach this one.
     pub address: String,
-    /// Empty if the node names none.
+    /// The node's availability zone; empty if it has none.
     pub zone: String,
-    /// See [`Change::Advertise`]. It is sent apart from the rest, and only once the cluster's
-    /// formats have it.
+    /// The hosts and ports that the node advertises to clients. They are submitted separately, as a
+    /// [`Change::Advertise`], once the cluster's format version supports that change.
     pub advertised: BTreeMap<String, (String, u16)>,
 }
 
@@ -135,6 +141,7 @@ pub struct Announcement {
 /// all other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
+    /// The nodes that stay in the cluster.
     pub survivors: Vec<NodeId>,
     /// The abandoned nodes' data directories with ids up to and including this one are banned from
     /// the cluster.
@@ -206,13 +213,28 @@ pub struct Rollout {
     pub applied: Unpublished,
 }
 
+impl Rollout {
+    fn empty() -> Self {
+        Self {
+            exchanges: Vec::new(),
+            updates: Updates::new(),
+            applied: Unpublished {
+                catalog: Catalog::default(),
+                index: 0,
+                answers: Vec::new(),
+            },
+        }
+    }
+}
+
 /// A [`Rollout`]'s new catalog and its replies to change requests. Both stay invisible until
 /// [`MetadataReplica::publish`].
 #[must_use]
 pub struct Unpublished {
     catalog: Catalog,
+    /// The index of the last log entry that `catalog` includes.
     index: u64,
-    answers: Answers,
+    answers: Vec<Answer>,
 }
 
 impl Unpublished {
@@ -222,30 +244,41 @@ impl Unpublished {
     }
 }
 
-/// Outcomes of changes, each with the sender on which its requester is answered, and
-/// [`Change::is_topology`].
-type Answers = Vec<(oneshot::Sender<Outcome>, Outcome, bool)>;
+/// The outcome of a change, ready to be sent to a requester on this node.
+struct Answer {
+    outcome_tx: oneshot::Sender<Outcome>,
+    outcome: Outcome,
+    /// Whether the change is one of the topology ([`Change::is_topology`]), whose barrier a lagging
+    /// node may defer.
+    is_topology: bool,
+}
 
-/// Changes of bindings by exchange.
+/// Changes of bindings, by the id of their source exchange.
 pub type Updates = BTreeMap<u64, Vec<Update>>;
 
 /// A metadata change that this node has requested and that has no outcome yet.
-struct Waiter {
+struct OpenRequest {
     command: Bytes,
-    /// Empty if nobody waits for the outcome.
-    answers: Vec<oneshot::Sender<Outcome>>,
+    /// The requesters that wait for the outcome; empty if nobody waits for it.
+    outcome_txs: Vec<oneshot::Sender<Outcome>>,
     is_topology: bool,
     author: Author,
-    age: u32,
-    /// The request's age when it was last sent to the leader.
-    sent_at: Option<u32>,
+    age_ticks: u32,
+    /// The request's age in ticks when it was last sent to the leader.
+    sent_at_age: Option<u32>,
 }
 
-impl Waiter {
+impl OpenRequest {
     /// Notes that the request is sent now, and returns its command.
-    fn send(&mut self) -> Bytes {
-        self.sent_at = Some(self.age);
+    fn mark_sent(&mut self) -> Bytes {
+        self.sent_at_age = Some(self.age_ticks);
         self.command.clone()
+    }
+
+    /// Whether the request was sent so long ago that it counts as lost.
+    fn needs_repeating(&self) -> bool {
+        self.sent_at_age
+            .is_some_and(|sent_at_age| self.age_ticks - sent_at_age >= REPEAT_TICKS)
     }
 }
 
@@ -254,36 +287,42 @@ pub struct MetadataReplica {
     setup: Setup,
     shell: GroupShell<MetadataMachine>,
     outputs: Vec<Output<Effect>>,
-    pending: Vec<Bytes>,
+    /// The encoded changes that this replica, as the leader, has yet to propose.
+    unproposed: Vec<Bytes>,
     role: Role,
-    requests: BTreeMap<u64, Waiter>,
-    /// The latest request for each shared change. Those that have ended are removed at a tick.
-    shared: BTreeMap<Shared, u64>,
+    /// This node's requests without an outcome, by their ids.
+    requests: BTreeMap<u64, OpenRequest>,
+    /// The id of the latest request for each change that several requesters can share. A tick
+    /// removes the ids of requests that have ended.
+    shared_requests: BTreeMap<Shared, u64>,
     /// For how many ticks requests have waited without an answer to any.
     unanswered_ticks: u32,
     barriers: barriers::Barriers,
+    /// The request number of the next [`Barrier`] that this node sends.
     next_barrier: u64,
     leases: lease::Leases,
     /// The log index of the published catalog.
-    published: u64,
+    published_index: u64,
     /// The applied entries' decisions about queues. [`MetadataReplica::publish`] returns them after
     /// it has published the catalog that contains them.
     decisions: Vec<Decision>,
-    /// What the applied entries have changed, for its events.
+    /// What the applied entries have changed, to be reported as events when they are published.
     changes: Changes,
     /// Queues that have had a forced recovery according to the applied entries.
     recovered_queues: Vec<GroupId>,
     /// Replies to requesters, which wait until every reachable node has applied what this one has
     /// published.
-    answers: Answers,
+    answers: Vec<Answer>,
     /// Nodes that have begun or stopped to drain according to the applied entries.
-    drains: Vec<NodeId>,
+    drain_changes: Vec<NodeId>,
     /// The list of nodes has changed, and the peer links were not told yet.
     nodes_changed: bool,
+    /// The latest state that the peer links have reported for each peer.
     peers: BTreeMap<NodeId, PeerState>,
-    /// For how many ticks this leader has not heard the nodes that are alive according to the
-    /// metadata.
+    /// For each node that is alive according to the metadata and that this leader cannot reach: for
+    /// how many ticks that has been so.
     unreachable_ticks: BTreeMap<NodeId, u32>,
+    /// The unreachable nodes about which this leader is asking the other voters.
     suspects: BTreeMap<NodeId, suspects::Suspect>,
     isolation: isolation::Isolation,
     reconciler: Reconciler,
@@ -304,7 +343,8 @@ pub struct MetadataReplica {
     /// Nodes that are about to leave the cluster, with the ticks since the last
     /// [`Inbound::NodeLeaving`].
     leaving: BTreeMap<NodeId, u32>,
-    /// See [`stored_ids::last_declaration`], as of the start.
+    /// The index of the entry that declared the newest queue which this node's store held at the
+    /// start; 0 if it held none.
     last_declaration: u64,
     ticks: u64,
     /// This node's clock when the replica was last driven.
@@ -312,10 +352,20 @@ pub struct MetadataReplica {
 }
 
 impl MetadataReplica {
-    /// Opens the replica, and tells the peer links its cluster: they must not open earlier.
-    /// [`MetadataReplica::begin`] must follow. `now_ms` is this node's clock.
+    /// Opens the replica, and tells the peer links which cluster this node belongs to. They must
+    /// not connect before that. `now_ms` is this node's clock. [`MetadataReplica::begin`] must
+    /// follow.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the stored replica cannot be read, or needs a format that this build lacks.
     pub fn open(setup: Setup, now_ms: u64) -> Result<Self, Error> {
         let machine = MetadataMachine::new();
+        let bootstrap_after_ticks = if setup.members == [setup.io.node] {
+            setup.founds_alone_after_ticks
+        } else {
+            BOOTSTRAP_AFTER_TICKS
+        };
         let options = Options {
             // A change is answered only when every reachable node has applied it, so followers must
             // not lag.
@@ -324,10 +374,7 @@ impl MetadataReplica {
             effects_everywhere: true,
             // Assume log loss: only the other members can tell whether the cluster existed before.
             may_have_lost_log: true,
-            bootstrap_after_ticks: match setup.members == [setup.io.node] {
-                true => setup.founds_alone_after_ticks,
-                false => FOUNDS_AFTER_TICKS,
-            },
+            bootstrap_after_ticks,
             placement_epoch: setup.placement_epoch,
             recovery_epoch: setup.recovery_epoch,
             ..setup.options.clone()
@@ -337,7 +384,8 @@ impl MetadataReplica {
         if setup.was_member {
             shell.core_mut().await_existing_group(setup.recovery_epoch);
         }
-        check_agreed(&setup, shell.core())?;
+        check_agreed_version(&setup, shell.core())?;
+
         let mut replica = Self {
             leases: lease::Leases::new(setup.client.view().lease().now_ms()),
             last_declaration: stored_ids::last_declaration(&setup.io)?,
@@ -345,19 +393,19 @@ impl MetadataReplica {
             setup,
             shell,
             outputs: Vec::new(),
-            pending: Vec::new(),
+            unproposed: Vec::new(),
             role: Role::Follower,
             requests: BTreeMap::new(),
-            shared: BTreeMap::new(),
+            shared_requests: BTreeMap::new(),
             unanswered_ticks: 0,
             barriers: barriers::Barriers::default(),
             next_barrier: 1,
-            published: 0,
+            published_index: 0,
             decisions: Vec::new(),
             changes: Changes::default(),
             recovered_queues: Vec::new(),
             answers: Vec::new(),
-            drains: Vec::new(),
+            drain_changes: Vec::new(),
             nodes_changed: true,
             peers: BTreeMap::new(),
             unreachable_ticks: BTreeMap::new(),
@@ -388,9 +436,15 @@ impl MetadataReplica {
             self.shell.handle(Event::Campaign);
         }
         self.announce();
-        let mut rollout = self.rollout();
-        self.restored(&mut rollout);
-        self.finish(rollout)
+
+        let mut rollout = Rollout::empty();
+        self.on_snapshot_restored(&mut rollout);
+        self.with_applied_catalog(rollout)
+    }
+
+    /// The catalog after the last applied entry. It can be ahead of the one that readers see.
+    fn applied_catalog(&self) -> &Catalog {
+        self.shell.core().machine().catalog()
     }
 
     /// Read access to the Raft group.
@@ -404,9 +458,9 @@ impl MetadataReplica {
         self.joined
     }
 
-    /// Whether the replica has a leader and its lease, and has not had to repeat requests without
-    /// getting any answer.
-    pub fn advances(&self) -> bool {
+    /// Whether metadata changes make progress: the replica has a leader and its read lease, and has
+    /// not had to repeat requests without getting any answer.
+    pub fn is_advancing(&self) -> bool {
         let has_lease = self.setup.client.view().lease().is_held();
         self.shell.core().leader().is_some() && has_lease && self.unanswered_ticks < REPEAT_TICKS
     }
@@ -415,92 +469,92 @@ impl MetadataReplica {
     /// returned rollout before it passes anything else to the replica.
     pub fn drive(&mut self, now_ms: u64) -> Result<Option<Rollout>, Error> {
         self.now_ms = now_ms;
-        self.send_requests();
-        // Not what is unapplied: that also waits for this node's own disk.
-        let status = self.shell.status();
-        let is_due =
-            status.last_index < status.commit + ENTRIES_AT_ONCE || self.pending.len() >= SENT_MAX;
-        if self.role == Role::Leader && !self.pending.is_empty() && is_due {
-            // One entry has a limited number of ids, and a change takes many if it is made of many.
-            let mut bytes = 0;
-            let fits = |command: &&Bytes| {
-                bytes += command.len();
-                bytes - command.len() < ENTRY_BYTES_MAX
-            };
-            let len = if self.may_reuse_id() {
-                0
-            } else {
-                self.pending.iter().take_while(fits).count()
-            };
-            match self.shell.propose(&self.pending[..len], now_ms) {
-                Ok(()) => drop(self.pending.drain(..len)),
-                // The pending changes can be dropped: the requesting nodes retry them.
-                Err(error) => {
-                    tracing::debug!(%error, "metadata changes not proposed");
-                    self.pending.clear();
-                }
-            }
+        self.send_new_requests();
+        if self.should_propose() {
+            self.propose_entry(now_ms);
         }
+
         self.shell.poll(&mut self.outputs)?;
-        if self.outputs.is_empty() && self.shell.core().status().applied <= self.published {
+        if self.outputs.is_empty() && self.shell.core().status().applied <= self.published_index {
             return Ok(None);
         }
         let outputs = std::mem::take(&mut self.outputs);
-        check_agreed(&self.setup, self.shell.core())?;
-        Ok(self.perform(outputs))
+        check_agreed_version(&self.setup, self.shell.core())?;
+        Ok(self.handle_outputs(outputs))
     }
 
-    fn rollout(&self) -> Rollout {
-        Rollout {
-            exchanges: Vec::new(),
-            updates: Updates::new(),
-            applied: Unpublished {
-                catalog: Catalog::default(),
-                index: 0,
-                answers: Vec::new(),
-            },
+    /// Whether this replica leads, and has changes that should not wait for more to join them.
+    fn should_propose(&self) -> bool {
+        // This counts the uncommitted entries and not the unapplied ones, because applying also
+        // waits for this node's own disk.
+        let status = self.shell.status();
+        let has_room = status.last_index < status.commit + UNCOMMITTED_ENTRIES_MAX;
+        let is_due = has_room || self.unproposed.len() >= SENT_REQUESTS_MAX;
+        self.role == Role::Leader && !self.unproposed.is_empty() && is_due
+    }
+
+    /// Proposes one log entry with the oldest of the collected changes.
+    fn propose_entry(&mut self, now_ms: u64) {
+        let count = if self.may_reuse_id() {
+            0
+        } else {
+            count_fitting_in_entry(&self.unproposed)
+        };
+        match self.shell.propose(&self.unproposed[..count], now_ms) {
+            Ok(()) => {
+                self.unproposed.drain(..count);
+            }
+            Err(error) => {
+                // The changes can be dropped: the requesting nodes retry them.
+                tracing::debug!(%error, "metadata changes not proposed");
+                self.unproposed.clear();
+            }
         }
     }
 
-    /// Adds the last applied index, and the catalog at that index, to `rollout`: the work that
-    /// results from newly applied entries.
-    fn finish(&self, mut rollout: Rollout) -> Rollout {
+    /// Completes `rollout` with the last applied index, and the catalog at that index.
+    fn with_applied_catalog(&self, mut rollout: Rollout) -> Rollout {
         rollout.applied.index = self.shell.core().status().applied;
-        rollout.applied.catalog = self.shell.core().machine().catalog().clone();
+        rollout.applied.catalog = self.applied_catalog().clone();
         rollout
     }
 
-    fn perform(&mut self, outputs: Vec<Output<Effect>>) -> Option<Rollout> {
-        let mut rollout = self.rollout();
-        let mut applied = false;
+    /// Handles the Raft group's outputs. Returns a rollout if they include a restored snapshot or
+    /// an effect of an applied entry.
+    fn handle_outputs(&mut self, outputs: Vec<Output<Effect>>) -> Option<Rollout> {
+        let mut rollout = Rollout::empty();
+        let mut needs_rollout = false;
         for output in outputs {
             match output {
-                Output::Role { role, .. } => self.entered(role),
+                Output::Role { role, .. } => self.on_role_changed(role),
                 Output::Members => {}
                 Output::Restored => {
-                    applied = true;
-                    self.restored(&mut rollout);
-                    self.find_own_incarnation();
+                    needs_rollout = true;
+                    self.on_snapshot_restored(&mut rollout);
+                    self.check_own_incarnation();
                 }
                 Output::Machine(effect) => {
-                    applied = true;
+                    needs_rollout = true;
                     self.collect_for_events(&effect);
-                    self.effect(effect, &mut rollout);
+                    self.handle_effect(effect, &mut rollout);
                 }
             }
         }
-        if applied {
-            return Some(self.finish(rollout));
+        if needs_rollout {
+            return Some(self.with_applied_catalog(rollout));
         }
+
         // Entries without effects also advance the applied index, which barriers and grants of the
         // lease wait for.
-        self.reach(self.published.max(self.shell.core().status().applied));
+        let applied_index = self.shell.core().status().applied;
+        self.set_published_index(self.published_index.max(applied_index));
         None
     }
 
-    /// Records that readers see all entries up to this index.
-    fn reach(&mut self, index: u64) {
-        self.published = index;
+    /// Records that readers see all entries up to `index`, and releases the barriers and lease
+    /// grants that waited for them.
+    fn set_published_index(&mut self, index: u64) {
+        self.published_index = index;
         self.answer_barriers();
         self.update_lease();
     }
@@ -508,39 +562,26 @@ impl MetadataReplica {
     /// Publishes the catalog of a rollout. Returns the decisions about queues, which the owner of
     /// this node's replicas must apply before [`MetadataReplica::finish_rollout`].
     pub fn publish(&mut self, applied: Unpublished) -> Vec<Decision> {
-        let Unpublished {
-            catalog,
-            index,
-            answers,
-        } = applied;
+        let catalog = applied.catalog;
         self.use_version(catalog.version());
-        let Announcement {
-            process,
-            advertised,
-            ..
-        } = &mut self.setup.announce;
-        if self.joined
-            && !advertised.is_empty()
-            && catalog.version() >= warren_proto::version::STREAM_PROTOCOL
-        {
-            self.setup.client.submit_later(Change::Advertise {
-                process: *process,
-                addresses: std::mem::take(advertised),
-            });
-        }
-        let before = self.setup.client.view().catalog();
+        self.advertise_addresses(catalog.version());
+
+        let previous_catalog = self.setup.client.view().catalog();
         self.setup.client.view().publish(catalog);
-        self.changes.report(self.setup.directory.events(), &before);
+        self.changes
+            .report(self.setup.directory.events(), &previous_catalog);
         self.publish_membership();
-        self.reach(index);
-        if self
+        self.set_published_index(applied.index);
+
+        let has_just_joined = self
             .decisions
             .iter()
-            .any(|decision| matches!(decision, Decision::Joined))
-        {
+            .any(|decision| matches!(decision, Decision::Joined));
+        if has_just_joined {
             self.renew_lease();
         }
-        if std::mem::take(&mut self.nodes_changed) {
+        if self.nodes_changed {
+            self.nodes_changed = false;
             self.update_peers();
         }
         for group in std::mem::take(&mut self.recovered_queues) {
@@ -549,89 +590,111 @@ impl MetadataReplica {
             let reason = "a queue went through a forced recovery";
             self.setup.directory.close_sessions_of_queue(group, reason);
         }
-        self.answers = answers;
+
+        self.answers = applied.answers;
         std::mem::take(&mut self.decisions)
     }
 
-    /// Ends a rollout after the owner has applied its decisions. [`MetadataReplica::drive`] must
-    /// follow.
+    /// Submits the addresses that this node advertises to clients. That happens once, when the node
+    /// has joined and the cluster's `format_version` supports the change.
+    fn advertise_addresses(&mut self, format_version: u16) {
+        let announcement = &mut self.setup.announce;
+        let is_supported = format_version >= warren_proto::version::STREAM_PROTOCOL;
+        if self.joined && is_supported && !announcement.advertised.is_empty() {
+            self.setup.client.submit_later(Change::Advertise {
+                process: announcement.process,
+                addresses: std::mem::take(&mut announcement.advertised),
+            });
+        }
+    }
+
+    /// Ends a rollout after the owner of this node's replicas has applied its decisions, and starts
+    /// the barriers that its answers wait for. [`MetadataReplica::drive`] must follow.
     pub fn finish_rollout(&mut self) {
         // Every local queue must know its latest placement first: a leader with a stale one would
         // move its group back.
         if self.joined {
             self.setup.directory.caught_up();
         }
-        for drained in std::mem::take(&mut self.drains) {
+        for node in std::mem::take(&mut self.drain_changes) {
             self.setup
                 .directory
                 .running()
-                .tell(|| Inbound::DrainChanged(drained));
+                .tell(|| Inbound::DrainChanged(node));
         }
-        let (topology, others) = std::mem::take(&mut self.answers)
+
+        let (topology_answers, other_answers) = std::mem::take(&mut self.answers)
             .into_iter()
-            .partition(|(.., is_topology)| *is_topology);
-        self.wait_for_peers(topology, true);
-        self.wait_for_peers(others, false);
+            .partition(|answer| answer.is_topology);
+        self.start_barrier(topology_answers, Deferral::Allowed);
+        self.start_barrier(other_answers, Deferral::Forbidden);
     }
 
-    /// A request's effects precede its answer.
+    /// Collects an effect for the events that report metadata changes. A request's effects precede
+    /// its answer, so the answer tells who the author of the collected effects is.
     fn collect_for_events(&mut self, effect: &Effect) {
-        let Effect::Answer { request, .. } = effect else {
-            return self.changes.add(self.setup.directory.events(), effect);
-        };
-        self.changes.attribute(match self.is_own(*request) {
-            true => Some(
-                self.requests
-                    .get(&request.id)
-                    .map_or(Author::Unknown, |waiter| waiter.author.clone()),
-            ),
-            false => self.joined.then_some(Author::OtherNode),
-        });
+        if let Effect::Answer { request, .. } = effect {
+            let author = self.author_of(*request);
+            self.changes.attribute(author);
+        } else {
+            self.changes.add(self.setup.directory.events(), effect);
+        }
     }
 
-    fn is_own(
-        &self,
-        Request {
-            node, incarnation, ..
-        }: Request,
-    ) -> bool {
-        NodeIncarnation { node, incarnation } == self.setup.announce.process
+    /// Who made `request`. Returns `None` for the requests of others that this node applies before
+    /// it has joined, which are history to it.
+    fn author_of(&self, request: Request) -> Option<Author> {
+        if !self.is_own_request(request) {
+            return self.joined.then_some(Author::OtherNode);
+        }
+        match self.requests.get(&request.id) {
+            Some(open_request) => Some(open_request.author.clone()),
+            None => Some(Author::Unknown),
+        }
     }
 
-    /// Stops retrying a request and returns its waiter, if this incarnation made the request.
-    fn take_waiter(&mut self, request: Request) -> Option<Waiter> {
-        if !self.is_own(request) {
+    /// Whether this incarnation of this node made `request`.
+    fn is_own_request(&self, request: Request) -> bool {
+        let process = self.setup.announce.process;
+        request.node == process.node && request.incarnation == process.incarnation
+    }
+
+    /// Stops retrying a request and returns it, if this incarnation made it and it is still open.
+    fn take_open_request(&mut self, request: Request) -> Option<OpenRequest> {
+        if !self.is_own_request(request) {
             return None;
         }
         self.unanswered_ticks = 0;
         self.requests.remove(&request.id)
     }
 
-    fn effect(&mut self, effect: Effect, rollout: &mut Rollout) {
+    /// Handles one effect of an applied entry. Work that must wait for the shell or for the
+    /// catalog's publication is only recorded, in `rollout` or in this replica.
+    fn handle_effect(&mut self, effect: Effect, rollout: &mut Rollout) {
         match effect {
             Effect::Answer { request, outcome } => {
-                if let Some(Waiter {
-                    answers,
-                    is_topology,
-                    ..
-                }) = self.take_waiter(request)
-                {
-                    let outcomes = std::iter::repeat_n(outcome, answers.len());
-                    let answers = answers.into_iter().zip(outcomes);
-                    rollout
-                        .applied
-                        .answers
-                        .extend(answers.map(|(answer, outcome)| (answer, outcome, is_topology)));
+                let Some(open_request) = self.take_open_request(request) else {
+                    return;
+                };
+                let outcomes = std::iter::repeat_n(outcome, open_request.outcome_txs.len());
+                for (outcome_tx, outcome) in open_request.outcome_txs.into_iter().zip(outcomes) {
+                    rollout.applied.answers.push(Answer {
+                        outcome_tx,
+                        outcome,
+                        is_topology: open_request.is_topology,
+                    });
                 }
             }
-            // Dropping the waiter tells the requester that the change may or may not have taken
-            // effect.
-            Effect::OutcomeUnknown(request) => drop(self.take_waiter(request)),
+            Effect::OutcomeUnknown(request) => {
+                // Dropping the open request tells the requester that the change may or may not have
+                // taken effect.
+                self.take_open_request(request);
+            }
             Effect::ExchangeDeclared(exchange) => {
-                rollout.exchanges.push(ExchangeStep::Begin(exchange))
+                rollout.exchanges.push(ExchangeStep::Begin(exchange));
             }
             Effect::ExchangeDeleted(exchange) => {
-                rollout.exchanges.push(ExchangeStep::End(exchange.id))
+                rollout.exchanges.push(ExchangeStep::End(exchange.id));
             }
             Effect::Bound { exchange, binding } => {
                 let updates = rollout.updates.entry(exchange.id).or_default();
@@ -642,71 +705,79 @@ impl MetadataReplica {
                 updates.push(Update::Unbound(binding));
             }
             Effect::QueueDeclared(queue) | Effect::QueuePlaced(queue) => {
-                let known = self.setup.client.view().queue_by_group(queue.group);
-                if known.is_some_and(|known| known.recovery_epoch() < queue.recovery_epoch()) {
+                let published_queue = self.setup.client.view().queue_by_group(queue.group);
+                if published_queue.is_some_and(|old| old.recovery_epoch() < queue.recovery_epoch())
+                {
                     self.recovered_queues.push(queue.group);
                 }
                 self.decisions.push(Decision::Placed(queue));
             }
             Effect::QueueConfigured(queue) => self.decisions.push(Decision::Configured(queue)),
             Effect::QueueDeleted(queue) => self.decisions.push(Decision::Deleted(queue.group)),
-            Effect::NodeDrains(node) => self.drains.push(node),
+            Effect::NodeDrains(node) => self.drain_changes.push(node),
             Effect::NodesChanged => self.nodes_changed = true,
-            Effect::NodeUp(node_incarnation) => {
-                if node_incarnation == self.setup.announce.process {
-                    self.mark_joined();
-                }
-                let known = self.shell.core().machine().catalog();
-                let known = known
-                    .nodes()
-                    .find(|(_, node)| node.process == node_incarnation);
-                let from = known.map_or(0, |(_, node)| node.sessions_from);
-                self.setup.directory.marked_alive(
-                    node_incarnation.node,
-                    node_incarnation.incarnation,
-                    from,
-                );
-                self.incarnation_ended(NodeIncarnation {
-                    node: node_incarnation.node,
-                    incarnation: node_incarnation.incarnation.saturating_sub(1),
-                });
-                self.suggest_switch();
-            }
-            Effect::NodeDown(node_incarnation) => {
-                if self.joined {
-                    let node = self.name_of(node_incarnation.node);
-                    tracing::info!(node, "a node is marked down, and its clients are given up");
-                }
-                self.incarnation_ended(node_incarnation);
-                if node_incarnation.node == self.setup.announce.process.node
-                    && node_incarnation.incarnation >= self.setup.announce.process.incarnation
-                {
-                    self.rejoin();
-                }
-            }
+            Effect::NodeUp(process) => self.on_node_up(process),
+            Effect::NodeDown(process) => self.on_node_down(process),
             Effect::SettingChanged(_) | Effect::BindingsDropped(_) => {}
             Effect::VhostDeleted(name) => self.close_connections(&Deleted::Vhost(name)),
             Effect::UserDeleted(name) => self.close_connections(&Deleted::User(name)),
         }
     }
 
+    /// Handles an incarnation that the metadata now record as alive. That ends all earlier
+    /// incarnations of its node.
+    fn on_node_up(&mut self, process: NodeIncarnation) {
+        if process == self.setup.announce.process {
+            self.mark_joined();
+        }
+
+        let sessions_from = self
+            .applied_catalog()
+            .nodes()
+            .find(|(_, node)| node.process == process)
+            .map_or(0, |(_, node)| node.sessions_from);
+        self.setup
+            .directory
+            .marked_alive(process.node, process.incarnation, sessions_from);
+        self.report_incarnation_ended(NodeIncarnation {
+            node: process.node,
+            incarnation: process.incarnation.saturating_sub(1),
+        });
+        self.suggest_feature_flags();
+    }
+
+    /// Handles an incarnation that the metadata now record as down, which may be this one.
+    fn on_node_down(&mut self, process: NodeIncarnation) {
+        if self.joined {
+            let node = self.name_of(process.node);
+            tracing::info!(node, "a node is marked down, and its clients are given up");
+        }
+        self.report_incarnation_ended(process);
+
+        let this_process = self.setup.announce.process;
+        if process.node == this_process.node && process.incarnation >= this_process.incarnation {
+            self.rejoin();
+        }
+    }
+
     /// Tells all local connections that a user or vhost was deleted. The affected ones close.
     fn close_connections(&self, deleted: &Deleted) {
-        for session in self.setup.directory.session_mailboxes().0 {
+        let (sessions, _) = self.setup.directory.session_mailboxes();
+        for session in sessions {
             // The mailbox bound can be ignored: only operators delete users and vhosts. Most
             // connections ignore the event.
             session.force_send(SessionEvent::Deleted(deleted.clone()));
         }
     }
 
-    /// The cluster marked this incarnation as down and requeued its clients' messages. Closes their
-    /// connections and announces the node again.
+    /// Closes all clients' connections and announces the node again, after the cluster has marked
+    /// this incarnation as down and requeued its clients' messages.
     fn rejoin(&mut self) {
         tracing::warn!("the cluster marked this node down; its clients' sessions have ended");
-        let (sessions, next) = self.setup.directory.session_mailboxes();
+        let (sessions, next_session) = self.setup.directory.session_mailboxes();
         // Commands of the closed sessions may still be in flight when this incarnation is marked
         // alive again. So the announcement says from which number on its sessions are valid.
-        self.sessions_from = next;
+        self.sessions_from = next_session;
         for session in sessions {
             // The mailbox bound can be ignored: this message ends the connection.
             let reason = "the node was cut off from its cluster".into();
@@ -715,82 +786,84 @@ impl MetadataReplica {
         self.announce();
     }
 
+    /// Asks the cluster to record this incarnation as alive.
     fn announce(&self) {
-        let Announcement {
-            process,
-            name,
-            address,
-            zone,
-            ..
-        } = self.setup.announce.clone();
+        let announcement = &self.setup.announce;
         self.setup.client.submit_later(Change::NodeUp {
-            process,
-            name,
-            address,
-            zone,
+            process: announcement.process,
+            name: announcement.name.clone(),
+            address: announcement.address.clone(),
+            zone: announcement.zone.clone(),
             data_dir_id: self.setup.io.data_dir_id,
             version: self.setup.io.versions.supported(),
             sessions_from: self.sessions_from,
         });
     }
 
-    /// Called once this incarnation is recorded as alive in the metadata. All earlier changes have
-    /// been applied here by then.
+    /// Notes that the metadata record this incarnation as alive. All earlier changes have been
+    /// applied here by then.
     fn mark_joined(&mut self) {
-        if std::mem::replace(&mut self.joined, true) {
+        if self.joined {
             return;
         }
+        self.joined = true;
         // Wakes the local queue leaders, which have not acted on their placements until now.
-        self.drains.push(self.setup.directory.node());
+        self.drain_changes.push(self.setup.directory.node());
         self.decisions.push(Decision::Joined);
     }
 
-    /// Looks up this incarnation's status after a snapshot install, which skips the entries that
-    /// would have reported it.
-    fn find_own_incarnation(&mut self) {
-        let own = self.setup.announce.process;
-        let catalog = self.shell.core().machine().catalog();
-        let known = catalog.nodes().find(|(id, _)| *id == own.node);
-        let known = known.map(|(_, node)| (node.process.incarnation, node.live));
-        match known {
-            Some((incarnation, true)) if incarnation == own.incarnation => self.mark_joined(),
-            Some((incarnation, _)) if incarnation >= own.incarnation => self.rejoin(),
-            // This incarnation is not in the metadata yet. The node repeats its announcement until
-            // it is answered.
-            Some(_) | None => {}
+    /// Joins or rejoins the cluster according to this incarnation's status in an installed
+    /// snapshot. The install has skipped the entries that would have reported that status.
+    fn check_own_incarnation(&mut self) {
+        let process = self.setup.announce.process;
+        // As long as this incarnation is not in the metadata, the node repeats its announcement.
+        let Some((_, record)) = self
+            .applied_catalog()
+            .nodes()
+            .find(|(id, _)| *id == process.node)
+        else {
+            return;
+        };
+        if record.live && record.process.incarnation == process.incarnation {
+            self.mark_joined();
+        } else if record.process.incarnation >= process.incarnation {
+            self.rejoin();
         }
     }
 
-    fn incarnation_ended(&self, node_incarnation: NodeIncarnation) {
-        self.setup
-            .directory
-            .marked_down(node_incarnation.node, node_incarnation.incarnation);
-        let NodeIncarnation { node, incarnation } = node_incarnation;
-        self.setup
-            .directory
+    /// Tells the directory and all running replicas that an incarnation of a node has ended.
+    fn report_incarnation_ended(&self, process: NodeIncarnation) {
+        let NodeIncarnation { node, incarnation } = process;
+        let directory = &self.setup.directory;
+        directory.marked_down(node, incarnation);
+        directory
             .running()
             .tell(|| Inbound::IncarnationEnded { node, incarnation });
     }
 
-    /// After a snapshot install, handles the differences between the published and the restored
-    /// catalog as if they had come from log entries.
-    fn restored(&mut self, rollout: &mut Rollout) {
-        let catalog = self.shell.core().machine().catalog().clone();
+    /// Handles the differences between the published catalog and the one that a snapshot has
+    /// restored, as if they had come from log entries.
+    fn on_snapshot_restored(&mut self, rollout: &mut Rollout) {
+        let catalog = self.applied_catalog().clone();
         let mut effects = Vec::new();
         catalog.changes_since(&self.setup.client.view().catalog(), &mut effects);
+
         // Discard the work from earlier entries of this rollout: the differences to the published
         // catalog include it.
         rollout.exchanges = vec![ExchangeStep::Reset];
         rollout.updates.clear();
         self.decisions
             .retain(|decision| matches!(decision, Decision::Joined));
+
         for effect in effects {
+            // The reset stops the actors of deleted exchanges too.
             if !matches!(effect, Effect::ExchangeDeleted(_)) {
-                self.effect(effect, rollout);
+                self.handle_effect(effect, rollout);
             }
         }
+
+        let directory = &self.setup.directory;
         for (id, node) in catalog.nodes() {
-            let directory = &self.setup.directory;
             let incarnation = node.process.incarnation;
             if node.live {
                 directory.marked_alive(id, incarnation, node.sessions_from);
@@ -800,106 +873,98 @@ impl MetadataReplica {
         }
     }
 
-    fn entered(&mut self, role: Role) {
-        let was = std::mem::replace(&mut self.role, role);
+    fn on_role_changed(&mut self, role: Role) {
+        let previous_role = std::mem::replace(&mut self.role, role);
         if role != Role::Leader {
-            // The requesting nodes send them to the next leader.
-            self.pending.clear();
+            // The requesting nodes send their changes again, to the next leader.
+            self.unproposed.clear();
+        } else if previous_role != Role::Leader {
+            self.on_became_leader();
         }
-        if role != Role::Leader || was == Role::Leader {
-            return;
-        }
+    }
+
+    /// Takes up a new leader's duties: bootstraps a new cluster, completes a forced recovery, and
+    /// begins to watch the other nodes.
+    fn on_became_leader(&mut self) {
         tracing::info!("became metadata leader");
-        if !self.shell.core().machine().catalog().is_bootstrapped() {
-            self.setup
-                .client
-                .submit_later(Change::Bootstrap(self.setup.bootstrap.clone()));
+        if !self.applied_catalog().is_bootstrapped() {
+            let bootstrap = self.setup.bootstrap.clone();
+            self.setup.client.submit_later(Change::Bootstrap(bootstrap));
         }
-        if let Some(recovery) = self.pending_recovery(self.shell.core().machine().catalog()) {
-            let Recovery {
-                survivors,
-                until,
-                cluster_id,
-            } = recovery.clone();
-            let names = Vec::from_iter(survivors.iter().map(|node| self.name_of(*node)));
+
+        if let Some(recovery) = self.pending_recovery(self.applied_catalog()) {
+            let names: Vec<String> = recovery
+                .survivors
+                .iter()
+                .map(|node| self.name_of(*node))
+                .collect();
             tracing::warn!(survivors = ?names, "forced recovery: removing the lost nodes");
             self.setup.client.submit_later(Change::ForceRecovery {
-                survivors,
-                until,
-                cluster_id,
+                survivors: recovery.survivors.clone(),
+                until: recovery.until,
+                cluster_id: recovery.cluster_id.clone(),
             });
         }
+
         // The previous leader's clients hold their messages until this one has marked its node
         // down.
         self.unreachable_ticks.clear();
         self.watch_nodes();
     }
 
-    /// Sends the requests whose turn has come.
-    fn send_requests(&mut self) {
+    /// Sends those of the [`SENT_REQUESTS_MAX`] oldest requests to the leader that were never sent.
+    fn send_new_requests(&mut self) {
         if !self.requests.is_empty() && self.joined && !self.is_live(self.setup.io.node) {
             // A new client's transient queue would be refused if it overtook the announcement.
-            return tracing::debug!("requests wait until this node is marked alive again");
+            tracing::debug!("requests wait until this node is marked alive again");
+            return;
         }
-        let first = self.requests.values_mut().take(SENT_MAX);
-        let due = first
-            .filter(|waiter| waiter.sent_at.is_none())
-            .map(Waiter::send);
-        for command in due.collect::<Vec<_>>() {
-            self.forward(command);
-        }
-    }
 
-    fn forward(&mut self, command: Bytes) {
-        match self.shell.core().leader() {
-            Some(leader) if leader == self.setup.directory.node() => self.pending.push(command),
-            Some(leader) => {
-                // If the peer link refuses the command, a later tick sends it again.
-                let _ = self
-                    .setup
-                    .directory
-                    .post(leader, Port::METADATA, GROUP, command);
+        let mut commands = Vec::new();
+        for request in self.requests.values_mut().take(SENT_REQUESTS_MAX) {
+            if request.sent_at_age.is_none() {
+                commands.push(request.mark_sent());
             }
-            None => {}
+        }
+        for command in commands {
+            self.send_to_leader(command);
         }
     }
 
-    /// Advances the timeouts by 100 ms and retries unanswered requests. [`MetadataReplica::drive`]
-    /// must follow.
+    /// Passes an encoded change to the leader, which may be this replica. If there is no leader, or
+    /// the peer link refuses the change, a later tick sends it again.
+    fn send_to_leader(&mut self, command: Bytes) {
+        let Some(leader) = self.shell.core().leader() else {
+            return;
+        };
+        let directory = &self.setup.directory;
+        if leader == directory.node() {
+            self.unproposed.push(command);
+        } else {
+            let _ = directory.post(leader, Port::METADATA, GROUP, command);
+        }
+    }
+
+    /// Advances the timeouts by [`TICK_MS`] and retries unanswered requests.
+    /// [`MetadataReplica::drive`] must follow.
     pub fn tick(&mut self) {
         self.publish_clock_voters();
         self.ticks += 1;
-        if self.ticks.is_multiple_of(ENDS_TICKS) {
+        if self.ticks.is_multiple_of(SESSION_ENDS_RETRY_TICKS) {
             self.setup.directory.retry_session_ends();
-            self.transfer_leadership();
+            self.transfer_leadership_if_unfit();
         }
-        let mut again = Vec::new();
-        self.unanswered_ticks = match self.requests.is_empty() {
-            true => 0,
-            false => self.unanswered_ticks + 1,
-        };
-        self.requests.retain(|_, waiter| {
-            waiter.age += 1;
-            if waiter
-                .sent_at
-                .is_some_and(|at| waiter.age - at >= REPEAT_TICKS)
-            {
-                again.push(waiter.send());
-            }
-            waiter.answers.is_empty() || waiter.age.min(self.unanswered_ticks) < WAIT_TICKS
-        });
-        self.shared.retain(|_, id| self.requests.contains_key(id));
-        for command in again {
-            self.forward(command);
-        }
+
+        self.tick_requests();
         self.renew_lease();
         self.tick_barriers();
         self.watch_nodes();
         self.watch_isolation();
         self.reconcile();
         self.detect_removal();
-        self.pass_stored_ids();
+        self.advance_log_past_stored_ids();
         self.shell.handle(Event::Tick);
+
         self.leaving.retain(|_, ticks| {
             *ticks += 1;
             *ticks < LEAVING_TICKS
@@ -907,33 +972,56 @@ impl MetadataReplica {
         self.reconfigure();
     }
 
-    /// Handles one message. [`MetadataReplica::drive`] must follow.
+    /// Ages this node's open requests by a tick, repeats the lost ones, and fails those that have
+    /// timed out.
+    fn tick_requests(&mut self) {
+        if self.requests.is_empty() {
+            self.unanswered_ticks = 0;
+        } else {
+            self.unanswered_ticks += 1;
+        }
+
+        let mut lost_commands = Vec::new();
+        for request in self.requests.values_mut() {
+            request.age_ticks += 1;
+            if request.needs_repeating() {
+                lost_commands.push(request.mark_sent());
+            }
+        }
+
+        // A request that nobody waits for is repeated until it has been applied.
+        self.requests.retain(|_, request| {
+            let has_timed_out =
+                request.age_ticks.min(self.unanswered_ticks) >= REQUEST_TIMEOUT_TICKS;
+            request.outcome_txs.is_empty() || !has_timed_out
+        });
+        self.shared_requests
+            .retain(|_, id| self.requests.contains_key(id));
+
+        for command in lost_commands {
+            self.send_to_leader(command);
+        }
+    }
+
+    /// Handles one message from the group's mailbox, and ignores those that only concern queues.
+    /// [`MetadataReplica::drive`] must follow.
     pub fn handle(&mut self, message: Inbound) {
         match message {
             Inbound::Group(event) => self.shell.handle(event),
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
             Inbound::PeerLinkReset(node) => self.shell.handle(Event::PeerLinkReset(node)),
-            Inbound::DrainChanged(node) => self.follow_sickness(node),
-            Inbound::NodeLeaving(node) => drop(self.leaving.insert(node, 0)),
+            Inbound::DrainChanged(node) => self.update_sick_nodes(node),
+            Inbound::NodeLeaving(node) => {
+                self.leaving.insert(node, 0);
+            }
             Inbound::Batch { bytes, .. } => {
                 if self.role == Role::Leader {
-                    self.pending.push(bytes);
+                    self.unproposed.push(bytes);
                 }
             }
             Inbound::Describe { answer, .. } => {
-                let description = warren_directory::directory::Replica {
-                    group: GROUP,
-                    node: self.setup.directory.node(),
-                    role: if self.role == Role::Leader {
-                        "leader"
-                    } else {
-                        "follower"
-                    }
-                    .to_owned(),
-                    foreign_nodes: self.foreign_nodes(),
-                    ..warren_directory::directory::Replica::default().in_group(&self.shell)
-                };
-                let _ = answer.send(description);
+                // A failed send can be ignored: the requester has stopped waiting.
+                let _ = answer.send(self.describe());
             }
             Inbound::Stop { .. }
             | Inbound::Browse { .. }
@@ -957,76 +1045,90 @@ impl MetadataReplica {
         }
     }
 
+    /// This replica's state, as operators see it.
+    fn describe(&self) -> Replica {
+        let role = if self.role == Role::Leader {
+            "leader"
+        } else {
+            "follower"
+        };
+        Replica {
+            group: GROUP,
+            node: self.setup.directory.node(),
+            role: role.to_owned(),
+            foreign_nodes: self.foreign_nodes(),
+            ..Replica::default().in_group(&self.shell)
+        }
+    }
+
     /// Handles a change request from this node. [`MetadataReplica::drive`] must follow.
     pub fn submit(&mut self, message: Submit) {
-        let Submit {
-            request: Request { id, .. },
-            command,
-            answer,
-            is_topology,
-            shared,
-            user,
-        } = message;
-        let Some(command) = command else {
-            return answer
-                .into_iter()
-                .for_each(|answer| self.put_in_force(answer));
+        let id = message.request.id;
+        // A request without a command only waits until the published routes are in force.
+        let Some(command) = message.command else {
+            if let Some(outcome_tx) = message.answer {
+                self.put_in_force(outcome_tx);
+            }
+            return;
         };
-        if let Some(first) = shared
-            .as_ref()
-            .and_then(|key| self.requests.get_mut(self.shared.get(key)?))
-        {
-            return first.answers.extend(answer);
+
+        if let Some(key) = message.shared {
+            if let Some(earlier_id) = self.shared_requests.get(&key)
+                && let Some(earlier_request) = self.requests.get_mut(earlier_id)
+            {
+                earlier_request.outcome_txs.extend(message.answer);
+                return;
+            }
+            self.shared_requests.insert(key, id);
         }
-        self.shared.extend(shared.map(|key| (key, id)));
-        if self.requests.len() >= WAITING_MAX {
+        if self.requests.len() >= OPEN_REQUESTS_MAX {
             // Dropping the reply channel fails the request.
             return;
         }
-        let answers = Vec::from_iter(answer);
-        let author = user.map_or(Author::Broker, Author::User);
-        let mut waiter = Waiter {
+
+        let mut request = OpenRequest {
             command,
-            answers,
-            is_topology,
-            author,
-            age: 0,
-            sent_at: None,
+            outcome_txs: message.answer.into_iter().collect(),
+            is_topology: message.is_topology,
+            author: message.user.map_or(Author::Broker, Author::User),
+            age_ticks: 0,
+            sent_at_age: None,
         };
         // The node's own changes, such as the end of another node, do not wait behind those of
         // clients.
-        if waiter.answers.is_empty() {
-            self.forward(waiter.send());
+        if request.outcome_txs.is_empty() {
+            let command = request.mark_sent();
+            self.send_to_leader(command);
         }
-        self.requests.insert(id, waiter);
+        self.requests.insert(id, request);
     }
 
     /// Handles an event from another node. [`MetadataReplica::drive`] must follow.
     pub fn on_peer_event(&mut self, event: PeerEvent) {
         match event {
-            PeerEvent::Peer { node, state } => self.peer_changed(node, state),
-            PeerEvent::Introduced(other) => self.introduced(other),
-            PeerEvent::BarrierAsked(node, barrier) => self.barrier_asked(node, barrier),
-            PeerEvent::LeaseAsked(node, request) => self.lease_asked(node, request),
-            PeerEvent::LeaseGranted(node, grant) => self.lease_granted(node, grant),
-            PeerEvent::BarrierPassed(node, passed) => self.barrier_answered(node, passed),
+            PeerEvent::Peer { node, state } => self.on_peer_changed(node, state),
+            PeerEvent::Introduced(other) => self.on_introduction(other),
+            PeerEvent::BarrierAsked(node, barrier) => self.on_barrier_request(node, barrier),
+            PeerEvent::LeaseAsked(node, request) => self.on_lease_request(node, request),
+            PeerEvent::LeaseGranted(node, grant) => self.on_lease_grant(node, grant),
+            PeerEvent::BarrierPassed(node, passed) => self.on_barrier_answer(node, passed),
         }
     }
 
+    /// Whether the applied metadata record `node` as alive.
     fn is_live(&self, node: NodeId) -> bool {
-        self.shell
-            .core()
-            .machine()
-            .catalog()
+        self.applied_catalog()
             .node(node)
-            .is_some_and(|node| node.live)
+            .is_some_and(|record| record.live)
     }
 
-    fn hears(&self, node: NodeId) -> bool {
+    /// Whether this node's peer link to `node` is up.
+    fn is_reachable(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|state| state.is_up())
     }
 
-    fn peer_changed(&mut self, node: NodeId, state: PeerState) {
+    /// Records a peer's new state, and checks the barriers and suspicions that depend on it.
+    fn on_peer_changed(&mut self, node: NodeId, state: PeerState) {
         tracing::debug!(node = self.name_of(node), ?state, "peer");
         self.peers.insert(node, state);
         self.check_barriers();
@@ -1035,8 +1137,26 @@ impl MetadataReplica {
     }
 }
 
+/// How many of the first `commands` go into one log entry. An entry has a limited number of ids,
+/// and a change takes many of them if it is made of many smaller changes.
+fn count_fitting_in_entry(commands: &[Bytes]) -> usize {
+    let mut entry_bytes = 0;
+    for (count, command) in commands.iter().enumerate() {
+        if entry_bytes >= ENTRY_BYTES_MAX {
+            return count;
+        }
+        entry_bytes += command.len();
+    }
+    commands.len()
+}
+
 /// Checks that this build supports the agreed format version, which any leader may use from now on.
-fn check_agreed(setup: &Setup, core: &GroupCore<MetadataMachine>) -> Result<(), Error> {
-    let agreed = core.machine().catalog().version();
-    group::check_version(GROUP, core.status().applied, agreed, &setup.io.versions)
+fn check_agreed_version(setup: &Setup, core: &GroupCore<MetadataMachine>) -> Result<(), Error> {
+    let agreed_version = core.machine().catalog().version();
+    group::check_version(
+        GROUP,
+        core.status().applied,
+        agreed_version,
+        &setup.io.versions,
+    )
 }

@@ -18,7 +18,7 @@ const IN_FLIGHT_MAX: usize = 256;
 pub(crate) struct Orphans {
     node_incarnation: NodeIncarnation,
     /// Sessions whose end was submitted and has no outcome yet.
-    asked: BTreeMap<SessionId, oneshot::Receiver<Outcome>>,
+    in_flight: BTreeMap<SessionId, oneshot::Receiver<Outcome>>,
 }
 
 impl Orphans {
@@ -26,30 +26,32 @@ impl Orphans {
     pub(crate) fn new(node_incarnation: NodeIncarnation) -> Self {
         Self {
             node_incarnation,
-            asked: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
         }
     }
 
-    /// Calls `end` to delete the exclusive queues of every session that has ended. It retries for a
-    /// session if the previous request has completed or timed out and the queues still exist.
+    /// Calls `submit_end` for each session that owns exclusive queues and is no longer open, so
+    /// that they are deleted. Calls it again for a session if the previous request has completed or
+    /// timed out, and the queues still exist.
     pub(crate) fn sweep(
         &mut self,
         catalog: &Catalog,
-        lives: impl Fn(SessionId) -> bool,
-        end: impl Fn(SessionId) -> oneshot::Receiver<Outcome>,
+        is_open: impl Fn(SessionId) -> bool,
+        submit_end: impl Fn(SessionId) -> oneshot::Receiver<Outcome>,
     ) {
-        self.asked
+        self.in_flight
             .retain(|_, outcome| matches!(outcome.try_recv(), Err(TryRecvError::Empty)));
+
         for owner in catalog.exclusive_owners(self.node_incarnation) {
-            if self.asked.len() >= IN_FLIGHT_MAX {
+            if self.in_flight.len() >= IN_FLIGHT_MAX {
                 return;
             }
-            if !lives(owner) && !self.asked.contains_key(&owner) {
+            if !is_open(owner) && !self.in_flight.contains_key(&owner) {
                 tracing::info!(
                     session = owner.id,
                     "exclusive queues outlived their connection and are deleted"
                 );
-                self.asked.insert(owner, end(owner));
+                self.in_flight.insert(owner, submit_end(owner));
             }
         }
     }

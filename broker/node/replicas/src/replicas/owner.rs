@@ -26,9 +26,9 @@ pub enum OwnerEvent {
 }
 
 /// Tells the owner when the log writer has deleted a removed replica's data.
-struct Retired(MailboxRef<OwnerEvent>);
+struct RetirementListener(MailboxRef<OwnerEvent>);
 
-impl Persisted for Retired {
+impl Persisted for RetirementListener {
     fn persisted(&self, group: GroupId, _: u64) {
         // The mailbox bound can be ignored: one message per removed replica.
         self.0.force_send(OwnerEvent::Retired(group));
@@ -40,27 +40,28 @@ impl Persisted for Retired {
 pub struct Owner {
     replicas: Replicas,
     environment: Arc<Environment>,
-    retired: Arc<dyn Persisted>,
+    retirement_listener: Arc<dyn Persisted>,
     /// Whether the configuration names entries of the metadata that are to be skipped.
     skips_entries: bool,
 }
 
 impl Owner {
-    /// The caller must pass messages from `notices` to [`Owner::notice`]. `skipped_entries` are
-    /// those of the metadata.
+    /// Creates an owner without replicas. The caller must pass the messages that arrive in
+    /// `notices` to [`Owner::notice`]. `skipped_entries` are the entries of the metadata's log that
+    /// an operator has ordered to skip.
     pub fn new(
         environment: Arc<Environment>,
         notices: MailboxRef<OwnerEvent>,
         skipped_entries: &[u64],
     ) -> Self {
-        let own = NodeIncarnation {
+        let process = NodeIncarnation {
             node: environment.io.node,
             incarnation: environment.io.incarnation,
         };
         Self {
-            replicas: Replicas::new(own),
+            replicas: Replicas::new(process),
             environment,
-            retired: Arc::new(Retired(notices)),
+            retirement_listener: Arc::new(RetirementListener(notices)),
             skips_entries: !skipped_entries.is_empty(),
         }
     }
@@ -73,34 +74,28 @@ impl Owner {
     /// Applies the metadata's decisions to this node's queue replicas. The catalog that contains
     /// these decisions must already be published.
     pub fn reconcile(&mut self, mut decisions: Vec<Decision>) {
-        // After a snapshot, the deletions from before the joining are among the later decisions.
+        // The joining is handled last. After a snapshot, the deletions from before the joining are
+        // among the later decisions.
         decisions.sort_by_key(|decision| matches!(decision, Decision::Joined));
-        let deleted = decisions.iter().filter_map(|decision| match decision {
-            Decision::Deleted(group) => Some(*group),
-            Decision::Placed(_) | Decision::Configured(_) | Decision::Joined => None,
-        });
-        let deleted: BTreeSet<GroupId> = deleted.collect();
+        let mut deleted_groups = BTreeSet::new();
+        for decision in &decisions {
+            if let Decision::Deleted(group) = decision {
+                deleted_groups.insert(*group);
+            }
+        }
+
         for decision in decisions {
             let event = match decision {
                 // A queue that is declared and deleted in the same rollout never starts.
                 Decision::Placed(queue) | Decision::Configured(queue)
-                    if deleted.contains(&queue.group) =>
+                    if deleted_groups.contains(&queue.group) =>
                 {
                     continue;
                 }
                 Decision::Placed(queue) => {
-                    let directory = &self.environment.directory;
-                    // Until this node is up to date, it applies declarations again.
-                    let is_new =
-                        queue.placement_epoch() == 0 && self.replicas.state(queue.group).is_none();
-                    if is_new
-                        && directory.is_up_to_date()
-                        && queue.first_leader() == Some(directory.node())
-                    {
-                        directory.statistics().queue_created(&queue);
-                    }
+                    self.count_if_created(&queue);
                     Event::Placed {
-                        stored: self.stored(&queue),
+                        stored: self.stored_epochs(&queue),
                         queue,
                     }
                 }
@@ -111,9 +106,20 @@ impl Owner {
                     Event::Configured(queue)
                 }
                 Decision::Deleted(group) => Event::Deleted(group),
-                Decision::Joined => self.joined(),
+                Decision::Joined => self.joined_event(),
             };
             self.handle(event);
+        }
+    }
+
+    /// Counts the creation of `queue` in the statistics, if it is new and this node is its first
+    /// leader.
+    fn count_if_created(&self, queue: &Queue) {
+        let directory = &self.environment.directory;
+        let is_new = queue.placement_epoch() == 0 && self.replicas.state(queue.group).is_none();
+        // Until this node is up to date, it applies declarations again.
+        if is_new && directory.is_up_to_date() && queue.first_leader() == Some(directory.node()) {
+            directory.statistics().queue_created(queue);
         }
     }
 
@@ -124,13 +130,17 @@ impl Owner {
         }
     }
 
+    /// Passes `event` to the core and performs its effects. Events that result from those are
+    /// handled in turn.
     fn handle(&mut self, event: Event) {
         let mut effects = Vec::new();
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
             self.replicas.handle(event, &mut effects);
             for effect in effects.drain(..) {
-                events.extend(self.perform(effect));
+                if let Some(follow_up) = self.perform(effect) {
+                    events.push_back(follow_up);
+                }
             }
         }
     }
@@ -150,16 +160,20 @@ impl Owner {
             Effect::Start(queue) => Handle::register(queue, &self.environment),
             Effect::Place(queue) => directory.deliver_always(queue.group, Inbound::Placed(queue)),
             Effect::Configure(queue) => {
-                directory.deliver_always(queue.group, Inbound::Configured(queue))
+                directory.deliver_always(queue.group, Inbound::Configured(queue));
             }
             Effect::Retire(group) => {
                 if let Some(mailbox) = directory.replica_removed(group) {
-                    mailbox.force_send(Inbound::Retire(self.retired.clone()));
+                    mailbox.force_send(Inbound::Retire(self.retirement_listener.clone()));
                 }
             }
             Effect::RetireStored(group) => {
-                if let Err(error) = io.retire_stored(group, self.retired.clone()) {
-                    tracing::warn!(group, %error, "the remaining state of a removed replica cannot be read");
+                if let Err(error) = io.retire_stored(group, self.retirement_listener.clone()) {
+                    tracing::warn!(
+                        group,
+                        %error,
+                        "the remaining state of a removed replica cannot be read"
+                    );
                     return Some(Event::Retired(group));
                 }
             }
@@ -183,24 +197,30 @@ impl Owner {
                      messages: see `warrenctl adopt_queue` in the guide on recovery"
                 );
             }
-            Effect::AnnounceAbandoned(queue) => {
-                let others = queue.replicas().iter().filter(|other| **other != io.node);
-                for other in others {
-                    let group = queue.group;
-                    directory.tell(
-                        *other,
-                        Kind::ReplicaStatus(ReplicaStatus {
-                            group,
-                            placement_epoch: 0,
-                        }),
-                    );
-                }
-            }
+            Effect::AnnounceAbandoned(queue) => self.announce_abandoned(&queue),
         }
         None
     }
 
-    fn stored(&self, queue: &Queue) -> Option<Stored> {
+    /// Tells the other replicas of `queue` that this node's replica knows no placement, because a
+    /// forced recovery has abandoned it.
+    fn announce_abandoned(&self, queue: &Queue) {
+        for &node in queue.replicas() {
+            if node == self.environment.io.node {
+                continue;
+            }
+            let status = ReplicaStatus {
+                group: queue.group,
+                placement_epoch: 0,
+            };
+            self.environment
+                .directory
+                .tell(node, Kind::ReplicaStatus(status));
+        }
+    }
+
+    /// The epochs of the queue's replica in this node's store; `None` if the store has none.
+    fn stored_epochs(&self, queue: &Queue) -> Option<Stored> {
         if queue.is_transient() {
             return None;
         }
@@ -212,7 +232,8 @@ impl Owner {
         })
     }
 
-    fn joined(&self) -> Event {
+    /// Builds [`Event::Joined`], with the queues' groups in the store that the core does not know.
+    fn joined_event(&self) -> Event {
         let mut leftovers = Vec::new();
         for group in self.environment.io.stored_groups().unwrap_or_default() {
             if group != warren_machines::metadata::GROUP && self.replicas.state(group).is_none() {
@@ -225,6 +246,7 @@ impl Owner {
         }
     }
 
+    /// Looks up what the store and the metadata have of `group`.
     fn leftover(&self, group: GroupId) -> Leftover {
         let record = match self.environment.io.stored(group) {
             Ok(Some(state)) => Record::Replica {

@@ -11,7 +11,7 @@
 //! What is to be done follows from each record (`queue/dormant.rs`); the sets here only say where
 //! to look.
 //!
-//! It uses no actor and no clock: its shell calls [`Sweep::step`] at the time that
+//! The sweep uses no actor and no clock: its shell calls [`Sweep::step`] at the time that
 //! [`Sweep::next_step_ms`] returns. It has a thread of its own, because it waits for the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,22 +33,28 @@ pub mod actor;
 /// A woken replica that has not finished after this time makes room for another. It may wait for a
 /// node that is down.
 const BUSY_MS_MAX: u64 = 2_000;
-/// Digests without an answer are sent again after this time, and then after twice as long, up to
-/// the second value.
-const RETRY_MS: (u64, u64) = (1_000, 32_000);
-/// The key under which the sweep is told of changes. It is no group's, and the last.
+/// The pause after which digests without an answer are first sent again. It doubles with each
+/// retry.
+const RETRY_MS_MIN: u64 = 1_000;
+/// The longest pause before digests without an answer are sent again.
+const RETRY_MS_MAX: u64 = 32_000;
+/// The id under which the sweep is listed among the running actors, to be told of changes of nodes.
+/// No group has this id, and as the highest one it is told last.
 const LISTENER: GroupId = GroupId::MAX;
 
-/// How much the sweep does at a time.
+/// How much the sweep does at a time. Each limit for one step is about a millisecond of work for
+/// the sweep, or for the replicas that it wakes.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
     /// The pause between two steps.
     pub step_ms: u64,
-    /// The limits for one step. Each is about a millisecond of work for the sweep, or for the
-    /// replicas that it wakes.
+    /// How many replicas one step checks for what they need.
     pub visits: usize,
+    /// How many replicas one step reads from the store.
     pub openings: usize,
+    /// How many digests one step sends to each peer.
     pub digests: usize,
+    /// How many replicas one step wakes.
     pub wake_ups: usize,
     /// How many woken replicas may be at work. A client waits behind them at worst, and a slow disk
     /// or peer slows the sweep.
@@ -68,13 +74,38 @@ impl Default for Pace {
     }
 }
 
-/// The dormant replicas that doubt one peer.
+/// The dormant replicas that must exchange digests with one peer, because they do not know whether
+/// its replicas have the same log.
 #[derive(Default)]
 struct Comparison {
+    /// The groups whose digests have yet to be sent.
     unsent: BTreeSet<GroupId>,
+    /// The groups whose digests were sent, and have no answer.
     unanswered: BTreeSet<GroupId>,
-    retry_ms: u64,
+    /// When the unanswered digests are sent again.
+    retry_at_ms: u64,
+    /// The current pause between retries.
     pause_ms: u64,
+}
+
+impl Comparison {
+    /// Moves the unanswered digests back to the unsent ones if their retry is due, and schedules
+    /// the next retry after a longer pause.
+    fn retry_if_due(&mut self, now_ms: u64) {
+        if self.unanswered.is_empty() && self.unsent.is_empty() {
+            self.pause_ms = 0;
+            return;
+        }
+
+        let was_clock_set_back = self.retry_at_ms > now_ms + RETRY_MS_MAX;
+        let is_due = now_ms >= self.retry_at_ms || was_clock_set_back;
+        // With nothing unanswered, the pause begins with the digests that are about to be sent.
+        if is_due || self.unanswered.is_empty() {
+            self.pause_ms = (2 * self.pause_ms).clamp(RETRY_MS_MIN, RETRY_MS_MAX);
+            self.retry_at_ms = now_ms + self.pause_ms;
+            self.unsent.append(&mut self.unanswered);
+        }
+    }
 }
 
 /// What the sweep has done since it last had nothing to open or to wake.
@@ -84,29 +115,47 @@ struct Tally {
     woken: usize,
 }
 
-/// See the module's documentation.
+/// The progress of a pass over all replicas, in the order of their groups.
+#[derive(Default)]
+struct Pass {
+    /// The group from which the pass goes on.
+    next_group: GroupId,
+    /// How many replicas the pass has yet to visit; 0 if no pass is under way.
+    remaining: usize,
+}
+
+/// A replica that the sweep has woken, and that is still at work.
+struct BusyReplica {
+    handle: Arc<Handle>,
+    woken_ms: u64,
+}
+
+/// Opens, compares and wakes this node's dormant replicas, a bounded number at each step.
 pub struct Sweep {
     environment: Arc<Environment>,
     pace: Pace,
     handles: BTreeMap<GroupId, Arc<Handle>>,
     /// The replicas to visit before the pass goes on.
     due: BTreeSet<GroupId>,
-    /// The group from which the pass goes on, and how many it has yet to visit.
-    pass: (GroupId, usize),
+    pass: Pass,
     /// The dormant replicas whose consumers hold messages. They do not wait for a pass.
-    holding: BTreeSet<GroupId>,
+    with_unacked: BTreeSet<GroupId>,
+    /// The replicas that have not been read from the store yet.
     unopened: BTreeSet<GroupId>,
+    /// The dormant replicas that must be woken, the most urgent first.
     chores: Schedule<Urgency>,
+    /// The dormant replicas that must be visited at a certain time.
     deadlines: Schedule<u64>,
     comparisons: BTreeMap<NodeId, Comparison>,
-    /// The woken replicas that are at work, each with the time of its waking.
-    busy: Vec<(Arc<Handle>, u64)>,
-    stepped_ms: u64,
+    busy: Vec<BusyReplica>,
+    /// When the last step ended.
+    last_step_ms: u64,
     tally: Option<Tally>,
-    has_logged: bool,
+    /// Whether the end of a sweep that only opened replicas has been logged. That is done once.
+    has_logged_opening: bool,
 }
 
-/// Groups in the order of their keys.
+/// A set of groups in the order of a key that each of them has.
 struct Schedule<K> {
     order: BTreeSet<(K, GroupId)>,
     keys: FxHashMap<GroupId, K>,
@@ -120,20 +169,29 @@ impl<K: Copy + Ord> Schedule<K> {
         }
     }
 
+    /// Gives `group` a new key, or removes the group if `key` is `None`.
     fn set(&mut self, group: GroupId, key: Option<K>) {
-        if let Some(before) = self.keys.remove(&group) {
-            self.order.remove(&(before, group));
+        if let Some(old_key) = self.keys.remove(&group) {
+            let was_ordered = self.order.remove(&(old_key, group));
+            assert!(
+                was_ordered,
+                "group {group} has a key, but no place in the schedule"
+            );
         }
-        self.keys.extend(key.map(|key| (group, key)));
-        self.order.extend(key.map(|key| (key, group)));
+        if let Some(key) = key {
+            self.keys.insert(group, key);
+            self.order.insert((key, group));
+        }
     }
 
+    /// The lowest key, and its group.
     fn first(&self) -> Option<(K, GroupId)> {
         self.order.first().copied()
     }
 }
 
-/// Tells the sweep of what the running actors are told.
+/// A mailbox that stands among those of the running actors, and tells the sweep whenever they are
+/// told that a node has changed.
 #[derive(Debug)]
 struct Listener(MailboxRef<SweepEvent>);
 
@@ -151,26 +209,25 @@ impl Mailbox<Inbound> for Listener {
 }
 
 impl Sweep {
+    /// Creates a sweep that knows no replica yet, and subscribes it to the changes of nodes.
     pub fn new(environment: Arc<Environment>, pace: Pace) -> Self {
-        environment
-            .directory
-            .running()
-            .enter(LISTENER, Arc::new(Listener(environment.sweep.clone())));
+        let listener = Arc::new(Listener(environment.sweep.clone()));
+        environment.directory.running().enter(LISTENER, listener);
         Self {
             environment,
             pace,
             handles: BTreeMap::new(),
             due: BTreeSet::new(),
-            pass: (0, 0),
-            holding: BTreeSet::new(),
+            pass: Pass::default(),
+            with_unacked: BTreeSet::new(),
             unopened: BTreeSet::new(),
             chores: Schedule::new(),
             deadlines: Schedule::new(),
             comparisons: BTreeMap::new(),
             busy: Vec::new(),
-            stepped_ms: 0,
+            last_step_ms: 0,
             tally: None,
-            has_logged: false,
+            has_logged_opening: false,
         }
     }
 
@@ -179,34 +236,21 @@ impl Sweep {
         self.handles.values()
     }
 
+    /// Handles one event from the sweep's mailbox. Most of the work that follows is left to
+    /// [`Sweep::step`].
     pub fn handle(&mut self, event: SweepEvent, now_ms: u64) {
         let environment = self.environment.clone();
         match event {
-            SweepEvent::Look(handle) => {
-                let group = handle.group();
-                // A replica that was removed must not replace the next one of its group.
-                if !handle.is_gone()
-                    && self.handles.insert(group, handle).is_none()
-                    && self.pass.1 > 0
-                {
-                    self.pass.1 += 1;
-                }
-                self.due.insert(group);
-            }
-            SweepEvent::NodesChanged => {
-                self.pass.1 = self.handles.len();
-                self.due.extend(&self.holding);
-                self.comparisons
-                    .values_mut()
-                    .for_each(|comparison| (comparison.retry_ms, comparison.pause_ms) = (0, 0));
-            }
+            SweepEvent::Look(handle) => self.schedule_visit(handle),
+            SweepEvent::NodesChanged => self.begin_pass(),
             SweepEvent::Digests {
                 from,
                 changes_seen,
                 digests,
             } => {
                 let facts = Facts::new(&environment, now_ms);
-                // They may be from an earlier incarnation. The change has begun another comparison.
+                // If the peer has changed meanwhile, the digests may be from an earlier
+                // incarnation. The change has begun another comparison.
                 if !facts.changes.has_changed(from, changes_seen) {
                     self.compare(from, digests, &facts);
                 }
@@ -216,49 +260,67 @@ impl Sweep {
                 in_detail,
                 answer,
             } => {
-                handle.describe(
-                    &environment,
-                    in_detail,
-                    answer,
-                    &Facts::new(&environment, now_ms),
-                );
+                let facts = Facts::new(&environment, now_ms);
+                handle.describe(&environment, in_detail, answer, &facts);
             }
         }
     }
 
-    fn compare(
-        &mut self,
-        from: NodeId,
-        Digests { digests, is_answer }: Digests,
-        facts: &Facts<'_>,
-    ) {
+    /// Records a replica's handle, and makes the replica due for a visit.
+    fn schedule_visit(&mut self, handle: Arc<Handle>) {
+        let group = handle.group();
+        // A replica that was removed must not replace the next one of its group.
+        if !handle.is_gone() {
+            let is_new = self.handles.insert(group, handle).is_none();
+            if is_new && self.pass.remaining > 0 {
+                self.pass.remaining += 1;
+            }
+        }
+        self.due.insert(group);
+    }
+
+    /// Begins a pass over all replicas, and makes the retries of all digests due at once.
+    fn begin_pass(&mut self) {
+        self.pass.remaining = self.handles.len();
+        self.due.extend(&self.with_unacked);
+        for comparison in self.comparisons.values_mut() {
+            comparison.retry_at_ms = 0;
+            comparison.pause_ms = 0;
+        }
+    }
+
+    /// Compares the digests in a message from `peer` with this node's replicas. Answers with their
+    /// digests, unless the message is itself an answer.
+    fn compare(&mut self, peer: NodeId, message: Digests, facts: &Facts<'_>) {
+        let this_node = self.environment.io.node;
         let mut answers = Vec::new();
-        for digest in digests {
-            if let Some(handle) = self.handles.get(&digest.group) {
-                answers.extend(handle.compare(
-                    (self.environment.io.node, from),
-                    digest,
-                    is_answer,
-                    facts,
-                ));
-                self.due.insert(digest.group);
+        for digest in message.digests {
+            let Some(handle) = self.handles.get(&digest.group) else {
+                continue;
+            };
+            if let Some(answer) =
+                handle.compare((this_node, peer), digest, message.is_answer, facts)
+            {
+                answers.push(answer);
             }
+            self.due.insert(digest.group);
         }
-        if !is_answer && !answers.is_empty() {
-            self.environment.directory.tell(
-                from,
-                Kind::Digests(Digests {
-                    digests: answers,
-                    is_answer: true,
-                }),
-            );
+
+        if !message.is_answer && !answers.is_empty() {
+            let answer = Digests {
+                digests: answers,
+                is_answer: true,
+            };
+            self.environment.directory.tell(peer, Kind::Digests(answer));
         }
     }
 
-    /// Whether a step has something to do, however much time passes.
+    /// Whether a step has something to do now, apart from deadlines and retries.
     fn has_work(&self) -> bool {
-        self.pass.1 > 0
-            || !(self.due.is_empty() && self.unopened.is_empty() && self.chores.order.is_empty())
+        self.pass.remaining > 0
+            || !self.due.is_empty()
+            || !self.unopened.is_empty()
+            || !self.chores.order.is_empty()
             || self
                 .comparisons
                 .values()
@@ -274,25 +336,34 @@ impl Sweep {
                 .all(|comparison| comparison.unanswered.is_empty())
     }
 
-    /// When to call [`Sweep::step`].
+    /// When to call [`Sweep::step`]; `None` if the sweep only waits for events.
     pub fn next_step_ms(&self, now_ms: u64) -> Option<u64> {
-        let waiting = self
-            .comparisons
-            .values()
-            .filter(|comparison| !comparison.unanswered.is_empty());
-        let retries = waiting.map(|comparison| comparison.retry_ms);
-        let due_ms = retries
-            .chain(self.deadlines.first().map(|(at_ms, _)| at_ms))
-            .chain(self.has_work().then_some(0))
-            .min()?;
+        let due_ms = if self.has_work() {
+            0
+        } else {
+            self.next_timer_ms()?
+        };
         // The clock may have been set back.
-        Some(due_ms.max(self.stepped_ms.min(now_ms) + self.pace.step_ms))
+        let earliest_ms = self.last_step_ms.min(now_ms) + self.pace.step_ms;
+        Some(due_ms.max(earliest_ms))
+    }
+
+    /// The time of the first retry of digests or deadline of a replica, if there is any.
+    fn next_timer_ms(&self) -> Option<u64> {
+        let first_deadline_ms = self.deadlines.first().map(|(at_ms, _)| at_ms);
+        self.comparisons
+            .values()
+            .filter(|comparison| !comparison.unanswered.is_empty())
+            .map(|comparison| comparison.retry_at_ms)
+            .chain(first_deadline_ms)
+            .min()
     }
 
     /// Does a bounded part of the work. `now_ms` is read at the start, and again at the end.
     pub fn step(&mut self, now_ms: impl Fn() -> u64) {
         let environment = self.environment.clone();
         let facts = Facts::new(&environment, now_ms());
+
         for _ in 0..self.pace.openings {
             let Some(group) = self.unopened.pop_first() else {
                 break;
@@ -301,47 +372,50 @@ impl Sweep {
             self.tally(facts.now_ms).opened += 1;
             self.visit(group, &facts);
         }
+
         for _ in 0..self.pace.visits {
             let Some(group) = self.next_to_visit(facts.now_ms) else {
                 break;
             };
             self.visit(group, &facts);
         }
+
         self.send_digests(facts.now_ms);
-        self.wake(&facts);
-        self.report(facts.now_ms);
-        self.stepped_ms = now_ms();
+        self.wake_replicas(&facts);
+        self.update_metrics();
+        self.log_if_finished(facts.now_ms);
+        self.last_step_ms = now_ms();
     }
 
+    /// Chooses the next replica to visit: one whose deadline has come, or else one that is due, or
+    /// else the next of the pass.
     fn next_to_visit(&mut self, now_ms: u64) -> Option<GroupId> {
-        if let Some((_, group)) = self.deadlines.first().filter(|(at_ms, _)| *at_ms <= now_ms) {
+        if let Some((deadline_ms, group)) = self.deadlines.first()
+            && deadline_ms <= now_ms
+        {
             return Some(group);
         }
-        self.due.pop_first().or_else(|| {
-            self.pass.1 = self.pass.1.checked_sub(1)?;
-            // A pass wraps around, so that one change after another does not keep it from the last
-            // replicas.
-            let (group, _) = self
-                .handles
-                .range(self.pass.0..)
-                .next()
-                .or_else(|| self.handles.first_key_value())?;
-            self.pass.0 = group + 1;
-            Some(*group)
-        })
+        if let Some(group) = self.due.pop_first() {
+            return Some(group);
+        }
+
+        if self.pass.remaining == 0 {
+            return None;
+        }
+        self.pass.remaining -= 1;
+        // A pass wraps around, so that one change after another does not keep it from the last
+        // replicas.
+        let next = self.handles.range(self.pass.next_group..).next();
+        let (&group, _) = next.or_else(|| self.handles.first_key_value())?;
+        self.pass.next_group = group + 1;
+        Some(group)
     }
 
-    /// Finds out what a replica needs, and returns its chore.
+    /// Finds out what a replica needs, and updates the sweep's sets and schedules accordingly.
+    /// Returns the urgency of its chore if it must be woken.
     fn visit(&mut self, group: GroupId, facts: &Facts<'_>) -> Option<Urgency> {
         let found = self.handles.get(&group)?.visit(&self.environment, facts);
-        let keep = |set: &mut BTreeSet<GroupId>, is_in| {
-            if is_in {
-                set.insert(group)
-            } else {
-                set.remove(&group)
-            }
-        };
-        keep(&mut self.unopened, matches!(found, Found::Unopened));
+        set_membership(&mut self.unopened, group, matches!(found, Found::Unopened));
         let (chore, record) = match found {
             Found::Asleep { chore, record } => (chore, record),
             Found::Gone => {
@@ -351,81 +425,100 @@ impl Sweep {
             Found::Awake | Found::Unopened => (None, None),
         };
         self.chores.set(group, chore);
-        keep(
-            &mut self.holding,
-            record.as_ref().is_some_and(|record| record.has_unacked()),
-        );
-        self.deadlines.set(
-            group,
-            record.as_ref().and_then(|record| record.deadline_ms(facts)),
-        );
-        let doubted = Vec::from_iter(record.iter().flat_map(|record| record.doubted(facts)));
-        doubted
-            .iter()
-            .for_each(|peer| _ = self.comparisons.entry(*peer).or_default());
-        for (peer, comparison) in &mut self.comparisons {
-            let is_doubted = doubted.contains(peer);
-            if !(is_doubted && comparison.unanswered.contains(&group)) {
-                comparison.unanswered.remove(&group);
-                keep(&mut comparison.unsent, is_doubted);
-            }
-        }
+
+        let has_unacked = record.as_ref().is_some_and(|record| record.has_unacked());
+        set_membership(&mut self.with_unacked, group, has_unacked);
+
+        let deadline_ms = record.as_ref().and_then(|record| record.deadline_ms(facts));
+        self.deadlines.set(group, deadline_ms);
+
+        let doubted_peers: Vec<NodeId> = match &record {
+            Some(record) => record.doubted(facts).collect(),
+            None => Vec::new(),
+        };
+        self.update_comparisons(group, &doubted_peers);
         chore
     }
 
-    fn send_digests(&mut self, now_ms: u64) {
-        let Environment { directory, io, .. } = &*self.environment;
+    /// Makes the replica of `group` exchange digests with `peers`, and with no other peer.
+    fn update_comparisons(&mut self, group: GroupId, peers: &[NodeId]) {
+        for peer in peers {
+            self.comparisons.entry(*peer).or_default();
+        }
         for (peer, comparison) in &mut self.comparisons {
-            let is_due = now_ms >= comparison.retry_ms || comparison.retry_ms > now_ms + RETRY_MS.1;
-            if comparison.unanswered.is_empty() && comparison.unsent.is_empty() {
-                comparison.pause_ms = 0;
-            } else if is_due || comparison.unanswered.is_empty() {
-                comparison.pause_ms = (2 * comparison.pause_ms).clamp(RETRY_MS.0, RETRY_MS.1);
-                comparison.retry_ms = now_ms + comparison.pause_ms;
-                comparison.unsent.append(&mut comparison.unanswered);
-            }
-            let groups = (0..self.pace.digests).map_while(|_| comparison.unsent.pop_first());
-            let digests = Vec::from_iter(
-                groups.filter_map(|group| self.handles[&group].digest_for(*peer, io.node)),
-            );
-            comparison
-                .unanswered
-                .extend(digests.iter().map(|digest| digest.group));
-            if !digests.is_empty() {
-                directory.tell(
-                    *peer,
-                    Kind::Digests(Digests {
-                        digests,
-                        is_answer: false,
-                    }),
-                );
+            if !peers.contains(peer) {
+                comparison.unanswered.remove(&group);
+                comparison.unsent.remove(&group);
+            } else if !comparison.unanswered.contains(&group) {
+                comparison.unsent.insert(group);
             }
         }
     }
 
-    fn wake(&mut self, facts: &Facts<'_>) {
-        self.busy.retain(|(handle, since_ms)| {
-            handle.is_busy() && facts.now_ms.abs_diff(*since_ms) < BUSY_MS_MAX
+    /// Sends each peer a batch of the digests that are unsent, or due for a retry.
+    fn send_digests(&mut self, now_ms: u64) {
+        let this_node = self.environment.io.node;
+        for (&peer, comparison) in &mut self.comparisons {
+            comparison.retry_if_due(now_ms);
+
+            let mut digests = Vec::new();
+            for _ in 0..self.pace.digests {
+                let Some(group) = comparison.unsent.pop_first() else {
+                    break;
+                };
+                if let Some(digest) = self.handles[&group].digest_for(peer, this_node) {
+                    comparison.unanswered.insert(digest.group);
+                    digests.push(digest);
+                }
+            }
+
+            if !digests.is_empty() {
+                let request = Digests {
+                    digests,
+                    is_answer: false,
+                };
+                self.environment
+                    .directory
+                    .tell(peer, Kind::Digests(request));
+            }
+        }
+    }
+
+    /// Wakes the replicas with the most urgent chores, as many as the pace allows.
+    fn wake_replicas(&mut self, facts: &Facts<'_>) {
+        self.busy.retain(|replica| {
+            replica.handle.is_busy() && facts.now_ms.abs_diff(replica.woken_ms) < BUSY_MS_MAX
         });
-        let mut left = self
-            .pace
-            .wake_ups
-            .min(self.pace.busy_max.saturating_sub(self.busy.len()));
+        let room = self.pace.busy_max.saturating_sub(self.busy.len());
+        let mut wake_ups_left = self.pace.wake_ups.min(room);
+
         for _ in 0..self.pace.visits {
-            let Some((_, group)) = self.chores.first().filter(|_| left > 0) else {
+            if wake_ups_left == 0 {
+                break;
+            }
+            let Some((_, group)) = self.chores.first() else {
                 break;
             };
-            if self.visit(group, facts).is_some() {
-                let handle = self.handles[&group].clone();
-                handle.wake(&self.environment);
-                self.busy.push((handle, facts.now_ms));
-                self.tally(facts.now_ms).woken += 1;
-                self.visit(group, facts);
-                left -= 1;
+            // The chore may have become unnecessary since the last visit.
+            let chore = self.visit(group, facts);
+            if chore.is_none() {
+                continue;
             }
+
+            let handle = self.handles[&group].clone();
+            handle.wake(&self.environment);
+            self.busy.push(BusyReplica {
+                handle,
+                woken_ms: facts.now_ms,
+            });
+            self.tally(facts.now_ms).woken += 1;
+            // This visit finds the replica awake, and takes it off the schedules.
+            self.visit(group, facts);
+            wake_ups_left -= 1;
         }
     }
 
+    /// The tally of the current stretch of work, which begins at `now_ms` if there is none.
     fn tally(&mut self, now_ms: u64) -> &mut Tally {
         self.tally.get_or_insert(Tally {
             since_ms: now_ms,
@@ -434,40 +527,62 @@ impl Sweep {
         })
     }
 
-    fn report(&mut self, now_ms: u64) {
-        let comparing = self
+    /// Publishes how many replicas this node has, and how many wait for each kind of work.
+    fn update_metrics(&self) {
+        let to_compare = self
             .comparisons
             .values()
-            .map(|comparison| comparison.unsent.len() + comparison.unanswered.len());
-        let steps = [
+            .map(|comparison| comparison.unsent.len() + comparison.unanswered.len())
+            .sum();
+        let backlogs = [
             ("open", self.unopened.len()),
-            ("compare", comparing.sum()),
+            ("compare", to_compare),
             ("wake", self.chores.order.len()),
         ];
-        for (step, len) in steps {
+        for (step, len) in backlogs {
             METRICS
                 .sweep_backlog
                 .with_label_values(&[step])
                 .set(len as i64);
         }
         METRICS.queue_replicas.set(self.handles.len() as i64);
-        let is_over = !self.has_work();
-        // A few replicas at a time are ordinary life, and so is opening new queues.
-        if let Some(Tally {
-            since_ms,
-            opened,
-            woken,
-        }) = self.tally.take_if(|_| is_over)
-            && opened + woken > 4 * self.pace.busy_max
-            && (woken > 0 || !std::mem::replace(&mut self.has_logged, true))
-        {
-            let seconds = now_ms.saturating_sub(since_ms).div_ceil(1_000);
-            tracing::info!(
-                opened,
-                woken,
-                seconds,
-                "the sweep has reached all dormant replicas"
-            );
+    }
+
+    /// Ends the tally if no work is left, and logs it if it covers many replicas.
+    fn log_if_finished(&mut self, now_ms: u64) {
+        if self.has_work() {
+            return;
         }
+        let Some(tally) = self.tally.take() else {
+            return;
+        };
+
+        // A few replicas at a time are normal operation.
+        if tally.opened + tally.woken <= 4 * self.pace.busy_max {
+            return;
+        }
+        // So is opening new queues, except for the first time.
+        if tally.woken == 0 {
+            if self.has_logged_opening {
+                return;
+            }
+            self.has_logged_opening = true;
+        }
+
+        tracing::info!(
+            opened = tally.opened,
+            woken = tally.woken,
+            seconds = now_ms.saturating_sub(tally.since_ms).div_ceil(1_000),
+            "the sweep has reached all dormant replicas"
+        );
+    }
+}
+
+/// Inserts `group` into `set` if `is_member`, and removes it otherwise.
+fn set_membership(set: &mut BTreeSet<GroupId>, group: GroupId, is_member: bool) {
+    if is_member {
+        set.insert(group);
+    } else {
+        set.remove(&group);
     }
 }

@@ -182,7 +182,7 @@ impl Session {
                 if let Command::Append { append, .. } = &command {
                     ledger
                         .tally
-                        .append(&mut self.tally, group, (append.messages, size), tag);
+                        .append(&mut self.tally, group, append.messages, size, tag);
                 } else {
                     ledger.tally.uncounted_confirms += 1;
                 }

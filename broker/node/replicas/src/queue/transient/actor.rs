@@ -8,7 +8,7 @@ use warren_cluster::group::panic_if_injected;
 use warren_directory::clock::own_ms;
 use warren_directory::contain::contain;
 use warren_directory::directory::Inbound;
-use warren_directory::fairness::Turn;
+use warren_directory::fairness::ActorTurn;
 use warren_directory::mailbox::start_registered;
 use warren_machines::metadata::Queue;
 
@@ -19,7 +19,7 @@ use crate::queue::timer::QueueTimer;
 pub struct TransientActor {
     core: TransientQueue,
     timer: QueueTimer,
-    turn: Turn,
+    turn: ActorTurn,
     /// For tests: the queue panics on a batch that contains these bytes.
     panics_on: Option<Bytes>,
 }

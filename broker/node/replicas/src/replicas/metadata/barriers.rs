@@ -24,341 +24,383 @@ use warren_cluster::NodeId;
 use warren_machines::metadata::{Outcome, ReadLease};
 use warren_proto::node::{Barrier, BarrierPassed, Detour, OpenGrant, node_message::Kind};
 
-use super::{Answers, MetadataReplica, REPEAT_TICKS, WAIT_TICKS};
+use super::{Answer, MetadataReplica, REPEAT_TICKS, REQUEST_TIMEOUT_TICKS};
 
 /// Ticks after which a barrier no longer waits for reachable nodes, and fails unless a majority has
 /// passed it.
 const BARRIER_TICKS: u32 = 50;
-/// A node has missed a barrier after as long as it takes a request to count as lost.
+/// The lag in ticks at which this node has missed a barrier. It equals the time after which a
+/// request counts as lost.
 const MISSED_TICKS: usize = REPEAT_TICKS as usize;
-/// A node that is as far behind as it takes a request to fail serves with what it knows, and
-/// confirms no route.
-const GIVE_UP_TICKS: usize = WAIT_TICKS as usize;
+/// The lag in ticks at which this node stops holding its clients back: it serves them with outdated
+/// metadata, and confirms no route. It equals the time after which a request fails.
+const GIVE_UP_TICKS: usize = REQUEST_TIMEOUT_TICKS as usize;
 
-#[derive(Default)]
-pub(super) struct Barriers {
-    /// This node's barriers, by their numbers.
-    own: BTreeMap<u64, Waiting>,
-    /// Other nodes' barriers that this one has not passed.
-    foreign: Vec<(NodeId, Barrier)>,
-    /// The highest log index of any foreign barrier.
-    pub(super) asked: u64,
-    /// The value of `asked` at each tick, until that entry is published. So the length is this
-    /// node's lag in ticks.
-    unpublished: VecDeque<u64>,
-    /// The value of `asked` when this node last lagged. It lags until it has published that entry.
-    required: u64,
+/// Whether a lagging node may pass a barrier before it has applied the change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Deferral {
+    Allowed,
+    Forbidden,
 }
 
-/// A barrier of this node.
-struct Waiting {
-    barrier: Barrier,
-    /// The routing version that is [in force](ReadLease::is_in_force) once it has ended.
+/// The open barriers of this node, and those of other nodes that wait for this one.
+#[derive(Default)]
+pub(super) struct Barriers {
+    /// This node's barriers, by their request numbers.
+    local: BTreeMap<u64, LocalBarrier>,
+    /// Other nodes' barriers that this one has not passed, each with the node that sent it.
+    foreign: Vec<(NodeId, Barrier)>,
+    /// The highest log index of any foreign barrier.
+    pub(super) highest_foreign_index: u64,
+    /// The value of `highest_foreign_index` at each tick, until that entry is published. So the
+    /// length is this node's lag in ticks.
+    unpublished: VecDeque<u64>,
+    /// The value of `highest_foreign_index` when this node last lagged. The node lags until it has
+    /// published that entry.
+    required_index: u64,
+}
+
+/// A barrier that this node has started, and that holds back answers to its requesters.
+struct LocalBarrier {
+    request: Barrier,
+    /// The routing version that is [in force](ReadLease::is_in_force) once the barrier has ended.
     routing_version: u64,
-    /// The nodes that have passed it, this one included.
-    passed: BTreeSet<NodeId>,
-    /// Until when those nodes have granted each lease, on the lease's clock.
-    grants: BTreeMap<NodeId, u64>,
-    answers: Answers,
-    age: u32,
+    /// The nodes that have passed the barrier, this one included.
+    passed_by: BTreeSet<NodeId>,
+    /// For each holder of a read lease: until when the nodes in `passed_by` have granted it, on the
+    /// lease's clock.
+    granted_until_ms: BTreeMap<NodeId, u64>,
+    answers: Vec<Answer>,
+    age_ticks: u32,
 }
 
 impl MetadataReplica {
-    /// Replies to the requesters of metadata changes once every peer with a lease has passed a
-    /// barrier at the published index.
-    pub(super) fn wait_for_peers(&mut self, answers: Answers, may_defer: bool) {
+    /// Starts a barrier at the published index. `answers` are sent to their requesters once every
+    /// peer with a read lease has passed it.
+    pub(super) fn start_barrier(&mut self, answers: Vec<Answer>, deferral: Deferral) {
         if answers.is_empty() {
             return;
         }
-        let request = self.next_barrier;
+        let number = self.next_barrier;
         self.next_barrier += 1;
-        let barrier = Barrier {
-            index: self.published,
-            request,
-            may_defer,
-            ..Barrier::default()
-        };
-        let routing_version = self.setup.client.view().routing_version();
-        let (passed, grants) = Default::default();
-        self.barriers.own.insert(
-            request,
-            Waiting {
-                barrier,
-                routing_version,
-                passed,
-                grants,
-                answers,
-                age: 0,
+
+        let barrier = LocalBarrier {
+            request: Barrier {
+                index: self.published_index,
+                request: number,
+                may_defer: deferral == Deferral::Allowed,
+                ..Barrier::default()
             },
-        );
-        self.send_barrier(&self.barriers.own[&request]);
-        self.barrier_passed(
-            self.setup.io.node,
-            request,
-            &self.leases.open_grants(self.lease_clock_ms()),
-        );
+            routing_version: self.setup.client.view().routing_version(),
+            passed_by: BTreeSet::new(),
+            granted_until_ms: BTreeMap::new(),
+            answers,
+            age_ticks: 0,
+        };
+        self.send_barrier(&barrier);
+        let replaced = self.barriers.local.insert(number, barrier);
+        assert!(replaced.is_none(), "barrier number {number} is used twice");
+
+        let grants = self.leases.open_grants(self.lease_clock_ms());
+        self.record_pass(self.setup.io.node, number, &grants);
     }
 
-    /// Answers once the published routes are in force on all nodes. All who ask for the same routes
-    /// share one barrier.
-    pub(super) fn put_in_force(&mut self, answer: oneshot::Sender<Outcome>) {
-        let answer = (answer, Outcome::Done, true);
+    /// Answers on `outcome_tx` once the published routes are in force on all nodes. All requesters
+    /// that ask for the same routes share one barrier.
+    pub(super) fn put_in_force(&mut self, outcome_tx: oneshot::Sender<Outcome>) {
+        let answer = Answer {
+            outcome_tx,
+            outcome: Outcome::Done,
+            is_topology: true,
+        };
         let routing_version = self.setup.client.view().routing_version();
-        match self.barriers.own.values_mut().next_back() {
-            Some(last) if last.routing_version == routing_version && last.barrier.may_defer => {
-                last.answers.push(answer)
-            }
-            _ => self.wait_for_peers(vec![answer], true),
+        if let Some(newest) = self.barriers.local.values_mut().next_back()
+            && newest.routing_version == routing_version
+            && newest.request.may_defer
+        {
+            newest.answers.push(answer);
+        } else {
+            self.start_barrier(vec![answer], Deferral::Allowed);
         }
     }
 
-    /// The reachable nodes that have yet to pass a barrier. A node that is still joining serves no
-    /// clients yet.
-    fn awaited(&self, waiting: &Waiting) -> impl Iterator<Item = NodeId> {
-        let takes_part =
-            |node: &NodeId| self.is_live(*node) || self.shell.core().members().contains(node);
+    /// The peers to which this node's peer links are up.
+    fn reachable_peers(&self) -> impl Iterator<Item = NodeId> {
         self.peers
             .keys()
             .copied()
-            .filter(|node| self.hears(*node) && !waiting.passed.contains(node))
-            .filter(takes_part)
+            .filter(|node| self.is_reachable(*node))
     }
 
-    fn send_barrier(&self, waiting: &Waiting) {
+    /// The reachable nodes that have yet to pass `barrier`. A node that is still joining is left
+    /// out, because it serves no clients yet.
+    fn awaited_nodes(&self, barrier: &LocalBarrier) -> impl Iterator<Item = NodeId> {
+        self.reachable_peers()
+            .filter(|node| !barrier.passed_by.contains(node))
+            .filter(|node| self.is_live(*node) || self.shell.core().members().contains(node))
+    }
+
+    /// Sends `barrier` to the nodes that have not passed it. For a live node that this one cannot
+    /// reach, all reachable peers are asked to forward it.
+    fn send_barrier(&self, barrier: &LocalBarrier) {
         let directory = &self.setup.directory;
-        let origin = self.setup.io.node;
-        for node in self.awaited(waiting) {
-            directory.tell(node, Kind::Barrier(waiting.barrier));
+        for node in self.awaited_nodes(barrier) {
+            directory.tell(node, Kind::Barrier(barrier.request));
         }
-        let live = self
-            .shell
-            .core()
-            .machine()
-            .catalog()
-            .nodes()
-            .filter(|(_, node)| node.live)
-            .map(|(id, _)| id);
-        for target in live.filter(|node| !self.hears(*node) && !waiting.passed.contains(node)) {
-            let barrier = Barrier {
+
+        let origin = self.setup.io.node;
+        for (target, record) in self.applied_catalog().nodes() {
+            if !record.live || self.is_reachable(target) || barrier.passed_by.contains(&target) {
+                continue;
+            }
+            let request = Barrier {
                 detour: Some(Detour { origin, target }),
-                ..waiting.barrier
+                ..barrier.request
             };
-            for node in self.peers.keys().filter(|node| self.hears(**node)) {
-                directory.tell(*node, Kind::Barrier(barrier));
+            for peer in self.reachable_peers() {
+                directory.tell(peer, Kind::Barrier(request));
             }
         }
     }
 
-    fn forward_to(&self, node: NodeId, message: Kind) {
-        if self.hears(node) {
+    fn forward_if_reachable(&self, node: NodeId, message: Kind) {
+        if self.is_reachable(node) {
             self.setup.directory.tell(node, message);
         }
     }
 
-    pub(super) fn barrier_answered(&mut self, from: NodeId, passed: BarrierPassed) {
-        let node = match passed.detour {
+    /// Handles a node's answer that it has passed a barrier. An answer that is on a detour to a
+    /// third node is forwarded.
+    pub(super) fn on_barrier_answer(&mut self, from: NodeId, answer: BarrierPassed) {
+        let node = match answer.detour {
             Some(detour) if detour.origin != self.setup.io.node => {
-                return self.forward_to(detour.origin, Kind::BarrierPassed(passed));
+                self.forward_if_reachable(detour.origin, Kind::BarrierPassed(answer));
+                return;
             }
             Some(detour) => detour.target,
             None => {
-                self.add_witness(from, passed.request);
+                self.add_witness(from, answer.request);
                 from
             }
         };
-        self.setup
-            .client
-            .view()
-            .set_lagging(node, passed.lags || self.shell.core().is_sick(node));
+
+        let is_lagging = answer.lags || self.shell.core().is_sick(node);
+        self.setup.client.view().set_lagging(node, is_lagging);
+
         // A forwarded answer may be for an earlier incarnation's request with this number.
-        if self
-            .barriers
-            .own
-            .get(&passed.request)
-            .is_some_and(|waiting| waiting.barrier.index == passed.index)
+        if let Some(barrier) = self.barriers.local.get(&answer.request)
+            && barrier.request.index == answer.index
         {
-            self.barrier_passed(node, passed.request, &passed.grants);
+            self.record_pass(node, answer.request, &answer.grants);
         }
     }
 
-    fn barrier_passed(&mut self, node: NodeId, request: u64, grants: &[OpenGrant]) {
+    /// Records that `node` has passed this node's barrier with `number`, and the read leases that
+    /// it had granted by then. Ends the barrier if nothing else holds it.
+    fn record_pass(&mut self, node: NodeId, number: u64, grants: &[OpenGrant]) {
         let now_ms = self.lease_clock_ms();
-        if let Some(waiting) = self.barriers.own.get_mut(&request)
-            && waiting.passed.insert(node)
-        {
-            for grant in grants {
-                let until_ms = waiting.grants.entry(grant.node).or_default();
-                *until_ms = (now_ms + grant.left_ms.min(ReadLease::LENGTH_MS_MAX)).max(*until_ms);
-            }
-            self.check_barrier(request);
-        }
-    }
-
-    pub(super) fn check_barriers(&mut self) {
-        for request in Vec::from_iter(self.barriers.own.keys().copied()) {
-            self.check_barrier(request);
-        }
-    }
-
-    /// Ends a barrier unless it has to wait for a node or a lease.
-    fn check_barrier(&mut self, request: u64) {
-        let waiting = &self.barriers.own[&request];
-        let core = self.shell.core();
-        let now_ms = self.lease_clock_ms();
-        let catalog = core.machine().catalog();
-        let is_left_out = |node: &NodeId| !waiting.passed.contains(node);
-        let may_be_in_use = |(node, until_ms): (&NodeId, &u64)| match *node {
-            _ if *until_ms < now_ms => false,
-            OpenGrant::ANY_NODE => catalog
-                .nodes()
-                .any(|(id, known)| known.process.incarnation > 0 && is_left_out(&id)),
-            _ => is_left_out(node),
+        let Some(barrier) = self.barriers.local.get_mut(&number) else {
+            return;
         };
-        // The others have closed their peer links to a node that has had itself forgotten.
-        let has_majority = self.is_forgotten()
-            || 2 * core
-                .members()
-                .iter()
-                .filter(|voter| is_left_out(voter))
-                .count()
-                < core.members().len();
-        let is_complete = has_majority && self.awaited(waiting).next().is_none();
-        if !(is_complete || waiting.age >= BARRIER_TICKS)
-            || waiting.grants.iter().any(may_be_in_use)
-        {
+        let is_first_pass = barrier.passed_by.insert(node);
+        if !is_first_pass {
             return;
         }
+
+        for grant in grants {
+            let end_ms = now_ms + grant.left_ms.min(ReadLease::LENGTH_MS_MAX);
+            let until_ms = barrier.granted_until_ms.entry(grant.node).or_default();
+            *until_ms = end_ms.max(*until_ms);
+        }
+        self.check_barrier(number);
+    }
+
+    /// Ends each barrier of this node that no longer has to wait for a node or a read lease.
+    pub(super) fn check_barriers(&mut self) {
+        let numbers: Vec<u64> = self.barriers.local.keys().copied().collect();
+        for number in numbers {
+            self.check_barrier(number);
+        }
+    }
+
+    /// Ends this node's barrier with `number`, unless it has to wait for a node or a read lease.
+    fn check_barrier(&mut self, number: u64) {
+        let barrier = &self.barriers.local[&number];
+        let now_ms = self.lease_clock_ms();
+        // The others have closed their peer links to a node that has had itself forgotten.
+        let has_majority = self.is_forgotten() || self.has_majority_passed(barrier);
+        let is_complete = has_majority && self.awaited_nodes(barrier).next().is_none();
+        let has_timed_out = barrier.age_ticks >= BARRIER_TICKS;
+        if !is_complete && !has_timed_out {
+            return;
+        }
+        if self.waits_for_lease(barrier, now_ms) {
+            return;
+        }
+
         if !is_complete {
-            let nodes = Vec::from_iter(self.awaited(waiting).map(|node| self.name_of(node)));
+            let nodes: Vec<String> = self
+                .awaited_nodes(barrier)
+                .map(|node| self.name_of(node))
+                .collect();
             tracing::warn!(
                 ?nodes,
                 has_majority,
                 "nodes are slow to apply a metadata change"
             );
         }
-        let Waiting {
-            routing_version,
-            answers,
-            ..
-        } = self
+        let barrier = self
             .barriers
-            .own
-            .remove(&request)
+            .local
+            .remove(&number)
             .expect("it was just read");
-        // Dropping the answers instead tells the requesters that the outcome is unknown.
-        if has_majority {
-            self.setup
-                .client
-                .view()
-                .lease()
-                .put_in_force(routing_version);
+        if !has_majority {
+            // Dropping the answers tells the requesters that the outcome is unknown.
+            return;
+        }
+
+        self.setup
+            .client
+            .view()
+            .lease()
+            .put_in_force(barrier.routing_version);
+        for answer in barrier.answers {
             // A failed send can be ignored: the requester has stopped waiting.
-            answers
-                .into_iter()
-                .for_each(|(answer, outcome, _)| drop(answer.send(outcome)));
+            let _ = answer.outcome_tx.send(answer.outcome);
         }
     }
 
-    pub(super) fn barrier_asked(&mut self, node: NodeId, barrier: Barrier) {
-        if let Some(detour) = barrier
-            .detour
-            .filter(|detour| detour.target != self.setup.io.node)
+    /// Whether more than half of the voters have passed `barrier`.
+    fn has_majority_passed(&self, barrier: &LocalBarrier) -> bool {
+        let voters = self.shell.core().members();
+        let missing = voters
+            .iter()
+            .filter(|voter| !barrier.passed_by.contains(voter))
+            .count();
+        2 * missing < voters.len()
+    }
+
+    /// Whether a node that has not passed `barrier` may still hold a read lease at `now_ms`.
+    fn waits_for_lease(&self, barrier: &LocalBarrier, now_ms: u64) -> bool {
+        barrier.granted_until_ms.iter().any(|(&holder, &until_ms)| {
+            if until_ms < now_ms {
+                false
+            } else if holder == OpenGrant::ANY_NODE {
+                self.applied_catalog().nodes().any(|(node, record)| {
+                    record.process.incarnation > 0 && !barrier.passed_by.contains(&node)
+                })
+            } else {
+                !barrier.passed_by.contains(&holder)
+            }
+        })
+    }
+
+    /// Handles a barrier that `sender` asks this node to pass. A barrier that is on a detour to a
+    /// third node is forwarded.
+    pub(super) fn on_barrier_request(&mut self, sender: NodeId, barrier: Barrier) {
+        if let Some(detour) = barrier.detour
+            && detour.target != self.setup.io.node
         {
-            return self.forward_to(detour.target, Kind::Barrier(barrier));
+            self.forward_if_reachable(detour.target, Kind::Barrier(barrier));
+            return;
         }
+
         let barriers = &mut self.barriers;
-        // Only a node's latest question about a suspect needs an answer.
-        let is_replaced = |held: &Barrier| {
-            *held == barrier || (held.suspect != 0 && held.suspect == barrier.suspect)
-        };
-        barriers
-            .foreign
-            .retain(|(from, held)| *from != node || !is_replaced(held));
-        barriers.asked = barriers.asked.max(barrier.index);
-        barriers.foreign.push((node, barrier));
+        barriers.foreign.retain(|(earlier_sender, earlier)| {
+            // Only a node's latest question about a suspect needs an answer.
+            let has_same_suspect = earlier.suspect != 0 && earlier.suspect == barrier.suspect;
+            let is_replaced = *earlier == barrier || has_same_suspect;
+            *earlier_sender != sender || !is_replaced
+        });
+        barriers.highest_foreign_index = barriers.highest_foreign_index.max(barrier.index);
+        barriers.foreign.push((sender, barrier));
         self.answer_barriers();
     }
 
-    /// Passes the foreign barriers that this node has reached or defers. Its clients are held back
-    /// first.
+    /// Passes the other nodes' barriers that this node has reached or defers. Before it defers any,
+    /// it makes its own clients wait for the changes.
     pub(super) fn answer_barriers(&mut self) {
         let is_sick = self.shell.core().is_sick(self.setup.io.node);
         let defers_all = is_sick && self.cut_off().is_some();
         let barriers = &mut self.barriers;
-        let published = self.published;
-        let lags =
-            is_sick || barriers.unpublished.len() >= MISSED_TICKS || barriers.required > published;
-        if lags {
-            barriers.required = barriers.asked;
+        let published_index = self.published_index;
+
+        let has_missed_barrier = barriers.unpublished.len() >= MISSED_TICKS;
+        let is_catching_up = barriers.required_index > published_index;
+        let is_lagging = is_sick || has_missed_barrier || is_catching_up;
+        if is_lagging {
+            barriers.required_index = barriers.highest_foreign_index;
         }
-        barriers.unpublished.retain(|index| *index > published);
+        barriers
+            .unpublished
+            .retain(|index| *index > published_index);
+
         let view = self.setup.client.view();
-        view.set_progress(barriers.required, published);
+        view.set_progress(barriers.required_index, published_index);
         if barriers.unpublished.len() >= GIVE_UP_TICKS {
             view.give_up();
         }
-        barriers.foreign.retain(|(node, barrier)| {
-            let hears_suspect = self
+
+        let passable = barriers.foreign.extract_if(.., |(_, barrier)| {
+            let reaches_suspect = self
                 .peers
                 .get(&barrier.suspect)
                 .is_some_and(|state| state.is_up());
-            let defers = defers_all || (lags && barrier.may_defer);
-            let passes = (barrier.index <= published || defers) && !hears_suspect;
-            if passes {
-                let Barrier {
-                    request,
-                    index,
-                    detour,
-                    ..
-                } = *barrier;
-                let grants = self.leases.open_grants(view.lease().now_ms());
-                let passed = BarrierPassed {
-                    request,
-                    lags,
-                    grants,
-                    index,
-                    detour,
-                };
-                self.setup
-                    .directory
-                    .tell(*node, Kind::BarrierPassed(passed));
-            }
-            !passes
+            let is_deferred = defers_all || (is_lagging && barrier.may_defer);
+            (barrier.index <= published_index || is_deferred) && !reaches_suspect
         });
+        for (sender, barrier) in passable {
+            let answer = BarrierPassed {
+                request: barrier.request,
+                lags: is_lagging,
+                grants: self.leases.open_grants(view.lease().now_ms()),
+                index: barrier.index,
+                detour: barrier.detour,
+            };
+            self.setup
+                .directory
+                .tell(sender, Kind::BarrierPassed(answer));
+        }
     }
 
+    /// Ages this node's barriers by a tick, ends or repeats them, and measures how far this node
+    /// lags behind the barriers of others.
     pub(super) fn tick_barriers(&mut self) {
-        self.barriers
-            .own
-            .values_mut()
-            .for_each(|waiting| waiting.age += 1);
+        for barrier in self.barriers.local.values_mut() {
+            barrier.age_ticks += 1;
+        }
         self.check_barriers();
+
         // A peer link may have lost the barrier or its answer.
-        for waiting in self
-            .barriers
-            .own
-            .values()
-            .filter(|waiting| waiting.age > 0 && waiting.age % REPEAT_TICKS == 0)
-        {
-            self.send_barrier(waiting);
-        }
-        let barriers = &mut self.barriers;
-        if barriers.asked > self.published && barriers.unpublished.len() < GIVE_UP_TICKS {
-            barriers.unpublished.push_back(barriers.asked);
-            match barriers.unpublished.len() {
-                MISSED_TICKS => {
-                    tracing::info!(
-                        "this node is slow to apply metadata changes; its clients wait for them"
-                    )
-                }
-                GIVE_UP_TICKS => {
-                    tracing::warn!(
-                        "this node is far behind, and serves its clients with outdated metadata"
-                    )
-                }
-                _ => {}
+        for barrier in self.barriers.local.values() {
+            if barrier.age_ticks > 0 && barrier.age_ticks.is_multiple_of(REPEAT_TICKS) {
+                self.send_barrier(barrier);
             }
-            self.answer_barriers();
         }
+        self.tick_lag();
+    }
+
+    /// Counts a tick of lag if another node's barrier waits for an entry that is not published.
+    fn tick_lag(&mut self) {
+        let barriers = &mut self.barriers;
+        let is_behind = barriers.highest_foreign_index > self.published_index;
+        if !is_behind || barriers.unpublished.len() >= GIVE_UP_TICKS {
+            return;
+        }
+
+        barriers
+            .unpublished
+            .push_back(barriers.highest_foreign_index);
+        let lag_ticks = barriers.unpublished.len();
+        if lag_ticks == MISSED_TICKS {
+            tracing::info!(
+                "this node is slow to apply metadata changes; its clients wait for them"
+            );
+        } else if lag_ticks == GIVE_UP_TICKS {
+            tracing::warn!(
+                "this node is far behind, and serves its clients with outdated metadata"
+            );
+        }
+        self.answer_barriers();
     }
 }

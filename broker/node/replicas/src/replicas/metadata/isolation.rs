@@ -25,7 +25,7 @@ pub enum CutOff {
 }
 
 impl CutOff {
-    /// What the clients are told.
+    /// The text with which the clients' connections are closed.
     pub fn reason(self) -> &'static str {
         match self {
             Self::NoMajority => {
@@ -36,14 +36,15 @@ impl CutOff {
     }
 }
 
-/// By so many ticks this node's timers are shorter than those of the others, whose failure
-/// detectors may be quicker.
+/// The number of ticks by which this node's timeouts are shorter than those of the other nodes,
+/// whose failure detectors may be quicker.
 const HEAD_START_TICKS: u32 = 10;
 
+/// How far this node is isolated from its cluster.
 #[derive(Default)]
 pub(super) struct Isolation {
-    /// For how many ticks this node has heard no majority.
-    unheard_ticks: u32,
+    /// For how many ticks this node has reached no majority of the voters.
+    minority_ticks: u32,
     cut_off: Option<CutOff>,
 }
 
@@ -53,68 +54,101 @@ impl MetadataReplica {
         self.isolation.cut_off
     }
 
-    /// Called at each tick.
+    /// Decides whether this node is cut off, and closes the sessions that the other nodes are about
+    /// to give up. Called at each tick.
     pub(super) fn watch_isolation(&mut self) {
         if !self.joined {
             return;
         }
-        let own = self.setup.io.node;
-        let voters = self.shell.core().members();
-        let view = self.setup.client.view();
-        let unheard = || {
-            voters
-                .iter()
-                .copied()
-                .filter(|voter| *voter != own && !self.hears(*voter))
-        };
-        // They may run behind a firewall, and then take this node for dead at once.
-        let is_refusing = |voter: &NodeId| {
-            self.is_live(*voter) && matches!(self.peers.get(voter), Some(PeerState::Dead { .. }))
-        };
-        let is_refused = 2 * unheard().filter(is_refusing).count() > voters.len();
-        let unheard_ticks = if 2 * unheard().count() < voters.len() {
+        let voter_count = self.shell.core().members().len();
+        let unreachable_count = self.unreachable_voters().count();
+        let minority_ticks = if 2 * unreachable_count < voter_count {
             0
         } else {
-            self.isolation.unheard_ticks + 1
+            self.isolation.minority_ticks + 1
         };
-        // The lease also ends if this node still hears the others, and they do not hear it.
-        let down_after_ms =
-            u64::from(self.setup.down_after_ticks.saturating_sub(HEAD_START_TICKS)) * TICK_MS;
-        let is_late = view.lease().lost_for_ms()
-            > down_after_ms
-                .saturating_sub(ReadLease::LENGTH_MS_MAX)
-                .max(down_after_ms / 2);
-        let before = self.isolation.cut_off;
-        let is_sick = self.shell.core().is_sick(own);
-        let is_too_slow = before == Some(CutOff::SickDisk)
-            || view.lease().lost_for_ms() > ReadLease::LENGTH_MS_MAX;
-        let cut_off = if is_sick && is_too_slow {
-            Some(CutOff::SickDisk)
-        } else if is_refused || is_late {
-            Some(CutOff::NoMajority)
-        } else if view.lease().is_held() {
-            None
-        } else {
-            before
-        };
+        let cut_off = self.decide_cut_off();
 
-        if unheard_ticks == INBOX_TICKS - HEAD_START_TICKS && 2 * unheard().count() > voters.len() {
-            for inbox in view
-                .catalog()
-                .exclusive_queues(self.setup.announce.process.inbox_owner())
-            {
-                self.setup
-                    .directory
-                    .close_sessions_of_queue(inbox.group, CutOff::NoMajority.reason());
-            }
+        let others_have_majority = 2 * unreachable_count > voter_count;
+        if others_have_majority && minority_ticks == INBOX_TICKS - HEAD_START_TICKS {
+            self.close_sessions_of_inboxes();
         }
 
-        match (before, cut_off) {
+        self.log_cut_off_change(self.isolation.cut_off, cut_off);
+        self.isolation = Isolation {
+            minority_ticks,
+            cut_off,
+        };
+    }
+
+    /// The other voters of the metadata group to which this node's peer links are not up.
+    fn unreachable_voters(&self) -> impl Iterator<Item = NodeId> {
+        let voters = self.shell.core().members().iter().copied();
+        voters.filter(|voter| *voter != self.setup.io.node && !self.is_reachable(*voter))
+    }
+
+    /// Why this node must not serve clients now, if it must not. A node that was cut off stays so
+    /// until it holds its read lease again.
+    fn decide_cut_off(&self) -> Option<CutOff> {
+        let lease = self.setup.client.view().lease();
+        let previous = self.isolation.cut_off;
+
+        // The lease also ends if this node still hears the others, and they do not hear it.
+        let down_after_ticks = self.setup.down_after_ticks.saturating_sub(HEAD_START_TICKS);
+        let down_after_ms = u64::from(down_after_ticks) * TICK_MS;
+        let tolerated_ms = down_after_ms
+            .saturating_sub(ReadLease::LENGTH_MS_MAX)
+            .max(down_after_ms / 2);
+        let is_lease_overdue = lease.lost_for_ms() > tolerated_ms;
+
+        let is_sick = self.shell.core().is_sick(self.setup.io.node);
+        let is_too_slow =
+            previous == Some(CutOff::SickDisk) || lease.lost_for_ms() > ReadLease::LENGTH_MS_MAX;
+
+        if is_sick && is_too_slow {
+            Some(CutOff::SickDisk)
+        } else if self.is_refused_by_majority() || is_lease_overdue {
+            Some(CutOff::NoMajority)
+        } else if lease.is_held() {
+            None
+        } else {
+            previous
+        }
+    }
+
+    /// Whether most voters look dead from here, although the metadata record them as alive. They
+    /// may run behind a firewall, and then take this node for dead at once.
+    fn is_refused_by_majority(&self) -> bool {
+        let refusing_count = self
+            .unreachable_voters()
+            .filter(|voter| self.is_live(*voter))
+            .filter(|voter| matches!(self.peers.get(voter), Some(PeerState::Dead { .. })))
+            .count();
+        2 * refusing_count > self.shell.core().members().len()
+    }
+
+    /// Closes the sessions that use this node's inboxes, which the majority is about to delete.
+    fn close_sessions_of_inboxes(&self) {
+        let catalog = self.setup.client.view().catalog();
+        let owner = self.setup.announce.process.inbox_owner();
+        let reason = CutOff::NoMajority.reason();
+        for inbox in catalog.exclusive_queues(owner) {
+            self.setup
+                .directory
+                .close_sessions_of_queue(inbox.group, reason);
+        }
+    }
+
+    /// Tells the operator when the node stops or resumes serving clients.
+    fn log_cut_off_change(&self, previous: Option<CutOff>, current: Option<CutOff>) {
+        match (previous, current) {
             (None, Some(CutOff::NoMajority)) => {
-                let unreachable =
-                    Vec::from_iter(unheard().map(|voter| self.name_of(voter))).join(", ");
+                let names: Vec<String> = self
+                    .unreachable_voters()
+                    .map(|voter| self.name_of(voter))
+                    .collect();
                 tracing::warn!(
-                    unreachable,
+                    unreachable = names.join(", "),
                     "this node has no majority, and closes its clients' connections"
                 );
             }
@@ -125,16 +159,12 @@ impl MetadataReplica {
                 );
             }
             (Some(CutOff::NoMajority), None) => {
-                tracing::warn!("this node has a majority again, and accepts clients")
+                tracing::warn!("this node has a majority again, and accepts clients");
             }
             (Some(CutOff::SickDisk), None) => {
-                tracing::warn!("this node's disk is well again, and it accepts clients")
+                tracing::warn!("this node's disk is well again, and it accepts clients");
             }
             (None, None) | (Some(_), Some(_)) => {}
         }
-        self.isolation = Isolation {
-            unheard_ticks,
-            cut_off,
-        };
     }
 }

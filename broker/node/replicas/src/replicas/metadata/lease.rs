@@ -14,154 +14,175 @@ use warren_proto::node::{LeaseGrant, LeaseRequest, OpenGrant, node_message::Kind
 
 use super::MetadataReplica;
 
-/// Changes wait this long for a node that is killed. It is renewed every second tick, and outlasts
-/// one lost renewal.
+/// The shortest length of a read lease. Changes wait this long for a node that is killed. Such a
+/// lease is renewed every second tick, and outlasts one lost renewal.
 const LENGTH_MS_MIN: u64 = 500;
-/// While renewals are in time, each tick shortens the lease by this fraction: from the longest to
-/// the shortest in 4 s.
-const DECAY: u64 = 32;
+/// While renewals are in time, each tick shortens the lease by its length divided by this number:
+/// from the longest to the shortest in 4 s.
+const DECAY_DIVISOR: u64 = 32;
 
-/// All times are on the lease's clock.
+/// The grants of read leases that this node has received and given. All times are on the lease's
+/// clock.
 pub(super) struct Leases {
-    /// What this node asks for. It doubles whenever a renewal is late, as on a long link or under
-    /// load.
+    /// The length of lease that this node asks for. It doubles whenever a renewal is late, as on a
+    /// long link or under load.
     length_ms: u64,
     /// Until when each voter has granted this node's lease.
-    held: BTreeMap<NodeId, u64>,
-    /// The grants that demand a change which this node has not published yet.
-    pending: Vec<(NodeId, LeaseGrant)>,
+    received_until_ms: BTreeMap<NodeId, u64>,
+    /// The received grants that demand a change which this node has not published yet.
+    pending_grants: Vec<(NodeId, LeaseGrant)>,
     /// Until when this node has granted each other node's lease.
-    given: BTreeMap<NodeId, u64>,
+    given_until_ms: BTreeMap<NodeId, u64>,
     /// Until when an earlier incarnation of this node may have granted any lease.
-    inherited_ms: u64,
+    inherited_until_ms: u64,
 }
 
 impl Leases {
     pub(super) fn new(now_ms: u64) -> Self {
-        let (held, pending, given) = Default::default();
         Self {
             length_ms: LENGTH_MS_MIN,
-            held,
-            pending,
-            given,
-            inherited_ms: now_ms + ReadLease::LENGTH_MS_MAX,
+            received_until_ms: BTreeMap::new(),
+            pending_grants: Vec::new(),
+            given_until_ms: BTreeMap::new(),
+            inherited_until_ms: now_ms + ReadLease::LENGTH_MS_MAX,
         }
     }
 
-    /// This node's grants that have not ended.
+    /// The grants that this node has given, or may have given before it restarted, and that have
+    /// not ended at `now_ms`.
     pub(super) fn open_grants(&self, now_ms: u64) -> Vec<OpenGrant> {
-        let all = self
-            .given
-            .iter()
-            .chain([(&OpenGrant::ANY_NODE, &self.inherited_ms)]);
-        all.filter_map(|(&node, until_ms)| {
-            Some(OpenGrant {
-                node,
-                left_ms: until_ms.checked_sub(now_ms)?,
-            })
-        })
-        .collect()
+        let inherited = (&OpenGrant::ANY_NODE, &self.inherited_until_ms);
+        let mut grants = Vec::new();
+        for (&node, until_ms) in self.given_until_ms.iter().chain([inherited]) {
+            if let Some(left_ms) = until_ms.checked_sub(now_ms) {
+                grants.push(OpenGrant { node, left_ms });
+            }
+        }
+        grants
+    }
+
+    /// Counts the pending grants whose demanded change is published, and drops the expired ones.
+    fn accept_pending_grants(&mut self, published_index: u64, now_ms: u64) {
+        for (voter, grant) in &self.pending_grants {
+            if grant.index <= published_index {
+                let until_ms = self.received_until_ms.entry(*voter).or_default();
+                *until_ms = grant.until_ms.max(*until_ms);
+            }
+        }
+        self.pending_grants
+            .retain(|(_, grant)| grant.index > published_index && grant.until_ms > now_ms);
+    }
+
+    /// Until when a majority of `voters` has granted the lease of `this_node`, which as a voter
+    /// grants its own lease without end.
+    fn majority_until_ms(&self, voters: &[NodeId], this_node: NodeId) -> u64 {
+        let mut ends_ms = Vec::with_capacity(voters.len());
+        for voter in voters {
+            if *voter == this_node {
+                ends_ms.push(u64::MAX);
+            } else {
+                ends_ms.push(self.received_until_ms.get(voter).copied().unwrap_or(0));
+            }
+        }
+        // With the latest end first, a majority lasts until the one in the middle.
+        ends_ms.sort_unstable_by(|one, other| other.cmp(one));
+        ends_ms.get(ends_ms.len() / 2).copied().unwrap_or(0)
     }
 }
 
 impl MetadataReplica {
+    /// The current time on the clock that read leases are measured by.
     pub(super) fn lease_clock_ms(&self) -> u64 {
         self.setup.client.view().lease().now_ms()
     }
 
-    /// A node that has joined has all the changes whose barriers its earlier incarnations have
-    /// passed.
-    pub(super) fn lease_asked(
-        &mut self,
-        node: NodeId,
-        LeaseRequest {
-            length_ms,
-            until_ms,
-        }: LeaseRequest,
-    ) {
-        if self.joined && self.is_live(node) && length_ms <= ReadLease::LENGTH_MS_MAX {
-            let end_ms = self.lease_clock_ms() + length_ms;
-            let given = self.leases.given.entry(node).or_default();
-            *given = end_ms.max(*given);
-            let index = self.published.max(self.barriers.asked);
-            self.setup
-                .directory
-                .tell(node, Kind::LeaseGrant(LeaseGrant { until_ms, index }));
+    /// Grants a live node the read lease that it asks for. The grant demands all changes that this
+    /// node knows of.
+    pub(super) fn on_lease_request(&mut self, node: NodeId, request: LeaseRequest) {
+        // Only once this node has joined does it have all the changes whose barriers its earlier
+        // incarnations have passed.
+        if !self.joined || !self.is_live(node) || request.length_ms > ReadLease::LENGTH_MS_MAX {
+            return;
         }
+
+        let end_ms = self.lease_clock_ms() + request.length_ms;
+        let given_until_ms = self.leases.given_until_ms.entry(node).or_default();
+        *given_until_ms = end_ms.max(*given_until_ms);
+
+        let grant = LeaseGrant {
+            until_ms: request.until_ms,
+            index: self
+                .published_index
+                .max(self.barriers.highest_foreign_index),
+        };
+        self.setup.directory.tell(node, Kind::LeaseGrant(grant));
     }
 
-    pub(super) fn lease_granted(&mut self, node: NodeId, grant: LeaseGrant) {
-        // A later end was asked for by an earlier incarnation, whose clock was ahead.
-        if grant.until_ms <= self.lease_clock_ms() + ReadLease::LENGTH_MS_MAX {
-            self.leases.pending.push((node, grant));
-            self.update_lease();
+    /// Handles a voter's grant of this node's read lease.
+    pub(super) fn on_lease_grant(&mut self, voter: NodeId, grant: LeaseGrant) {
+        if grant.until_ms > self.lease_clock_ms() + ReadLease::LENGTH_MS_MAX {
+            // An earlier incarnation asked for this grant, and its clock was ahead.
+            return;
         }
+        self.leases.pending_grants.push((voter, grant));
+        self.update_lease();
     }
 
-    /// Asks the voters again once a quarter of the lease has passed. Called at each tick.
+    /// Adapts the length of this node's read lease, and asks the voters to renew it once a quarter
+    /// of it has passed. Called at each tick.
     pub(super) fn renew_lease(&mut self) {
         if !self.joined {
             return;
         }
         let now_ms = self.lease_clock_ms();
         let length_ms = self.leases.length_ms;
-        let left_ms = self.update_lease().saturating_sub(now_ms);
-        let next_ms = if left_ms < length_ms / 2 {
+        let held_until_ms = self.update_lease();
+        let left_ms = held_until_ms.saturating_sub(now_ms);
+
+        let is_renewal_late = left_ms < length_ms / 2;
+        let next_length_ms = if is_renewal_late {
             2 * length_ms
         } else {
-            length_ms - length_ms / DECAY
+            length_ms - length_ms / DECAY_DIVISOR
         };
-        self.leases.length_ms = next_ms.clamp(LENGTH_MS_MIN, ReadLease::LENGTH_MS_MAX);
-        if left_ms <= length_ms - length_ms / 4 {
-            let request = LeaseRequest {
-                length_ms: self.leases.length_ms,
-                until_ms: now_ms + self.leases.length_ms,
-            };
-            for voter in self
-                .shell
-                .core()
-                .members()
-                .iter()
-                .filter(|voter| self.hears(**voter))
-            {
+        self.leases.length_ms = next_length_ms.clamp(LENGTH_MS_MIN, ReadLease::LENGTH_MS_MAX);
+
+        let is_renewal_due = left_ms <= length_ms - length_ms / 4;
+        if !is_renewal_due {
+            return;
+        }
+        let request = LeaseRequest {
+            length_ms: self.leases.length_ms,
+            until_ms: now_ms + self.leases.length_ms,
+        };
+        for &voter in self.shell.core().members() {
+            if self.is_reachable(voter) {
                 self.setup
                     .directory
-                    .tell(*voter, Kind::LeaseRequest(request));
+                    .tell(voter, Kind::LeaseRequest(request));
             }
         }
     }
 
-    /// Sets the lease to the time until which a majority has granted it, and returns that time.
+    /// Sets this node's read lease to end when the grants of a majority do, and returns that time.
+    /// A node that is not recorded as alive has no lease.
     pub(super) fn update_lease(&mut self) -> u64 {
         // The time until a node has joined does not count as time for which its clients have
         // waited.
         if !self.joined {
             return 0;
         }
-        let own = self.setup.io.node;
         let now_ms = self.lease_clock_ms();
-        let Leases { held, pending, .. } = &mut self.leases;
-        pending.retain(|(voter, grant)| {
-            if grant.index <= self.published {
-                let held = held.entry(*voter).or_default();
-                *held = grant.until_ms.max(*held);
-            }
-            grant.index > self.published && grant.until_ms > now_ms
-        });
-        let end = |voter| {
-            if voter == own {
-                u64::MAX
-            } else {
-                held.get(&voter).copied().unwrap_or(0)
-            }
+        self.leases
+            .accept_pending_grants(self.published_index, now_ms);
+
+        let this_node = self.setup.io.node;
+        let until_ms = if self.is_live(this_node) {
+            self.leases
+                .majority_until_ms(self.shell.core().members(), this_node)
+        } else {
+            0
         };
-        let mut ends = Vec::from_iter(self.shell.core().members().iter().copied().map(end));
-        ends.sort_unstable_by(|one, other| other.cmp(one));
-        let until_ms = ends
-            .get(ends.len() / 2)
-            .copied()
-            .filter(|_| self.is_live(own))
-            .unwrap_or(0);
         self.setup.client.view().lease().hold_until(until_ms);
         until_ms
     }

@@ -50,31 +50,31 @@ pub enum Conflict {
 impl fmt::Display for Conflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotAMember(by) => write!(
+            Self::NotAMember(peer) => write!(
                 f,
-                "node '{by}' is a member of a cluster of this name already. This node has no data, \
-                 and is not a member: let it join with an empty data directory and cluster.join = \
-                 true, or with warrenctl join_cluster"
+                "node '{peer}' is a member of a cluster of this name already. This node has no \
+                 data, and is not a member: let it join with an empty data directory and \
+                 cluster.join = true, or with warrenctl join_cluster"
             ),
-            Self::SecondCluster(by) => write!(
+            Self::SecondCluster(peer) => write!(
                 f,
-                "node '{by}' is a member of a cluster of this name, which lists this node as a \
+                "node '{peer}' is a member of a cluster of this name, which lists this node as a \
                  member as well. But this node has created a second cluster, which is empty: start \
                  it again with an empty data directory, and it gets its data from the other nodes"
             ),
-            Self::MissedRecovery(by) => write!(
+            Self::MissedRecovery(peer) => write!(
                 f,
-                "node '{by}' went through a forced recovery in which this node did not take part. \
-                 If this node was abandoned, let it join again with an empty data directory. If it \
-                 is one of the survivors, run recover_lost_majority on it as well, unless it had \
-                 lost its disk"
+                "node '{peer}' went through a forced recovery in which this node did not take \
+                 part. If this node was abandoned, let it join again with an empty data directory. \
+                 If it is one of the survivors, run recover_lost_majority on it as well, unless it \
+                 had lost its disk"
             ),
         }
     }
 }
 
-/// This node's state while it has no cluster id. It decides whether a peer's introduction is a
-/// conflict.
+/// The facts that decide whether a peer's introduction is a conflict, while this node has no
+/// cluster id.
 struct Clusterless {
     /// The node has no data, would bootstrap a cluster with the nodes of its configuration, and no
     /// node has listed it.
@@ -87,7 +87,7 @@ struct Clusterless {
 
 impl Clusterless {
     /// The conflict, if any, when a member of a cluster does not list this node.
-    fn unlisted_by(&self, other: &Introduction) -> Option<Conflict> {
+    fn conflict_if_unlisted_by(&self, other: &Introduction) -> Option<Conflict> {
         if self.may_bootstrap {
             return Some(Conflict::NotAMember(other.name.clone()));
         }
@@ -122,27 +122,22 @@ impl MetadataReplica {
         if self.joined {
             return None;
         }
-        let own = self.setup.announce.process;
-        let recorded = self
-            .shell
-            .core()
-            .machine()
-            .catalog()
-            .node(own.node)
-            .map(|known| known.process.incarnation);
-        let peers = self
+        let process = self.setup.announce.process;
+        let in_catalog = self
+            .applied_catalog()
+            .node(process.node)
+            .map(|record| record.process.incarnation);
+        let known_to_peers = self
             .introductions
             .values()
-            .filter(|other| !self.setup.membership.is_foreign(other));
-        let latest = peers
-            .map(|other| other.our_incarnation)
-            .chain(recorded)
-            .max()?;
-        (latest > own.incarnation).then_some(latest)
+            .filter(|other| !self.setup.membership.is_foreign(other))
+            .map(|other| other.our_incarnation);
+        let latest = known_to_peers.chain(in_catalog).max()?;
+        (latest > process.incarnation).then_some(latest)
     }
 
-    /// Tells the directory whose clocks decide on the time. A node that knows no cluster may not
-    /// know them yet.
+    /// Tells the directory that the clocks of the metadata's voters decide the agreed time. Does
+    /// nothing while this node has no cluster id, because it may not know the voters yet.
     pub(super) fn publish_clock_voters(&self) {
         let core = self.shell.core();
         if !core.cluster_id().is_empty() && !core.members().is_empty() {
@@ -161,50 +156,51 @@ impl MetadataReplica {
         // which counts these recoveries.
         let recovery_epoch = recovery_epoch_of(catalog.cluster_id());
         self.shell.core_mut().learn_recovery_epoch(recovery_epoch);
+
         // Forced recoveries only change what follows the first dot. A restored snapshot may not be
         // published yet.
-        let applied_id = self
-            .shell
-            .core()
-            .machine()
-            .catalog()
-            .cluster_id()
-            .to_owned();
-        self.shell
-            .core_mut()
-            .learn_cluster_id(applied_id.split('.').next().unwrap_or_default());
+        let applied_id = self.applied_catalog().cluster_id().to_owned();
+        let original_id = applied_id.split('.').next().unwrap_or_default();
+        self.shell.core_mut().learn_cluster_id(original_id);
         self.publish_clock_voters();
-        let core = self.shell.core();
-        // Include the Raft group's members, because a founding node may not have announced itself
-        // yet.
-        let members = core.members().iter().chain(core.learners()).copied();
-        let nodes = catalog.nodes().map(|(node, _)| node).chain(members);
-        let recovery = self.pending_recovery(&catalog);
-        let survives =
-            |node: &NodeId| recovery.is_none_or(|recovery| recovery.survivors.contains(node));
-        let view = MembershipView {
-            cluster_id: core.cluster_id().to_owned(),
-            first_peers: if self.awaits_first_peer {
-                core.first_peers().to_vec()
-            } else {
-                Vec::new()
-            },
-            recovery_epoch: core.recovery_epoch(),
-            nodes: nodes
-                .filter(|node| survives(node) && !catalog.is_gone(*node))
-                .collect(),
-            is_up_to_date: self.joined,
-        };
-        if self.setup.membership.set(view) {
+
+        let view = self.membership_view(&catalog);
+        let has_changed = self.setup.membership.set(view);
+        if has_changed {
             let introductions: Vec<Introduction> = self.introductions.values().cloned().collect();
             for other in &introductions {
-                self.compare(other);
+                self.compare_membership(other);
             }
         }
     }
 
+    /// What this node should tell its peers about its cluster, given the published `catalog`.
+    fn membership_view(&self, catalog: &Catalog) -> MembershipView {
+        let core = self.shell.core();
+        // Include the Raft group's members, because a founding node may not have announced itself
+        // yet.
+        let members = core.members().iter().chain(core.learners()).copied();
+        let nodes = catalog
+            .nodes()
+            .map(|(node, _)| node)
+            .chain(members)
+            .filter(|node| self.survives_recovery(catalog, *node) && !catalog.is_gone(*node));
+        let first_peers = if self.awaits_first_peer {
+            core.first_peers().to_vec()
+        } else {
+            Vec::new()
+        };
+        MembershipView {
+            cluster_id: core.cluster_id().to_owned(),
+            first_peers,
+            recovery_epoch: core.recovery_epoch(),
+            nodes: nodes.collect(),
+            is_up_to_date: self.joined,
+        }
+    }
+
     /// Records what another node says about its cluster, and checks it for a membership conflict.
-    pub(super) fn introduced(&mut self, other: Introduction) {
+    pub(super) fn on_introduction(&mut self, other: Introduction) {
         if other.node == 0 || other.node == self.setup.directory.node() {
             return;
         }
@@ -215,10 +211,10 @@ impl MetadataReplica {
             self.awaits_first_peer = false;
             self.publish_membership();
         }
+
         let was_outnumbered = self.is_outnumbered();
-        if self.introductions.len() < INTRODUCTIONS_MAX
-            || self.introductions.contains_key(&other.node)
-        {
+        let has_room = self.introductions.len() < INTRODUCTIONS_MAX;
+        if has_room || self.introductions.contains_key(&other.node) {
             self.introductions.insert(other.node, other.clone());
         }
         if !was_outnumbered && !self.joined && self.is_outnumbered() {
@@ -230,15 +226,10 @@ impl MetadataReplica {
                  volume"
             );
         }
-        self.compare(&other);
-        if self
-            .setup
-            .client
-            .view()
-            .catalog()
-            .node(other.node)
-            .is_some()
-        {
+
+        self.compare_membership(&other);
+        let catalog = self.setup.client.view().catalog();
+        if catalog.node(other.node).is_some() {
             // The other node's address may have changed.
             self.update_peers();
         }
@@ -261,41 +252,44 @@ impl MetadataReplica {
             .collect()
     }
 
+    /// Whether most members of this node's cluster had the data of another cluster when they last
+    /// connected.
     fn is_outnumbered(&self) -> bool {
         2 * self.foreign_nodes().len() > self.setup.membership.view().nodes.len()
     }
 
     /// Compares this node's cluster with a peer's introduction, to find conflicts and unknown
     /// members.
-    fn compare(&mut self, other: &Introduction) {
+    fn compare_membership(&mut self, other: &Introduction) {
         if other.cluster_id.is_empty() {
             return;
         }
-        let own = self.setup.membership.view();
-        if own.cluster_id.is_empty() {
-            return self.compare_without_cluster(other);
+        let our_view = self.setup.membership.view();
+        if our_view.cluster_id.is_empty() {
+            self.compare_without_cluster(other);
+            return;
         }
+
         let lists_us = other.lists_us == Some(true);
         let catalog = self.setup.client.view().catalog();
-        let is_known = catalog.node(other.node).is_some();
-        match own.relation_to(other) {
-            // Only an up-to-date catalog can show that the cluster is unused.
-            Relation::OtherCluster
-                if lists_us && own.lists(other.node) == Some(false) && is_unused(&catalog) =>
-            {
-                self.conflict = Some(Conflict::SecondCluster(other.name.clone()));
+        match our_view.relation_to(other) {
+            Relation::OtherCluster if lists_us => {
+                // Only an up-to-date catalog can show that the cluster is unused.
+                let is_surely_unlisted = our_view.lists(other.node) == Some(false);
+                if is_surely_unlisted && is_unused(&catalog) {
+                    self.conflict = Some(Conflict::SecondCluster(other.name.clone()));
+                }
             }
             Relation::NewerEpoch => {
-                self.conflict = Some(Conflict::MissedRecovery(other.name.clone()))
+                self.conflict = Some(Conflict::MissedRecovery(other.name.clone()));
             }
-            // The other node joined while this one was down. It may be the leader now, and this
-            // node can only catch up if it is connected to the leader.
-            Relation::Same
-                if lists_us
-                    && !is_known
-                    && !catalog.is_forgotten(other.node, other.data_dir_id) =>
-            {
-                self.learn_peer(other);
+            Relation::Same if lists_us => {
+                // An unknown node has joined while this one was down. It may be the leader now, and
+                // this node can only catch up if it is connected to the leader.
+                let is_known = catalog.node(other.node).is_some();
+                if !is_known && !catalog.is_forgotten(other.node, other.data_dir_id) {
+                    self.learn_peer(other);
+                }
             }
             // The transport refuses peer links across different clusters or epochs, and logs it.
             Relation::OtherCluster | Relation::Same | Relation::OlderEpoch => {}
@@ -325,12 +319,12 @@ impl MetadataReplica {
                     .values()
                     .any(|other| other.lists_us == Some(true));
                 let core = self.shell.core();
-                let own = Clusterless {
+                let state = Clusterless {
                     may_bootstrap: self.would_bootstrap() && !is_listed,
                     may_have_lost_log: core.may_have_lost_log(),
                     recovery_epoch: core.recovery_epoch(),
                 };
-                if let Some(conflict) = own.unlisted_by(other) {
+                if let Some(conflict) = state.conflict_if_unlisted_by(other) {
                     self.conflict = Some(conflict);
                 }
             }
@@ -359,14 +353,17 @@ impl MetadataReplica {
             .introductions
             .values()
             .any(|other| other.lists_us == Some(true) && is_up(other));
-        match unlisted_by {
-            Some(by) if self.has_no_data() && !is_listed => {
-                self.unlisted_ticks += 1;
-                if self.unlisted_ticks >= UNLISTED_TICKS {
-                    self.conflict = Some(Conflict::NotAMember(by.name.clone()));
-                }
+
+        if let Some(peer) = unlisted_by
+            && self.has_no_data()
+            && !is_listed
+        {
+            self.unlisted_ticks += 1;
+            if self.unlisted_ticks >= UNLISTED_TICKS {
+                self.conflict = Some(Conflict::NotAMember(peer.name.clone()));
             }
-            _ => self.unlisted_ticks = 0,
+        } else {
+            self.unlisted_ticks = 0;
         }
     }
 
@@ -377,20 +374,23 @@ impl MetadataReplica {
 
     /// Connects to a member of this node's cluster that is not in the local metadata yet.
     fn learn_peer(&mut self, other: &Introduction) {
+        if other.address.is_empty() {
+            return;
+        }
+
         let peer = Peer {
             node: other.node,
             name: other.name.clone(),
             address: other.address.clone(),
         };
-        let known = self
+        let position = self
             .setup
             .peers
             .iter()
             .position(|known| known.node == other.node);
-        match known {
-            _ if peer.address.is_empty() => return,
-            Some(at) if has_rejoined(&self.setup.client.view().catalog(), other) => {
-                self.setup.peers[at] = peer
+        match position {
+            Some(index) if has_rejoined(&self.setup.client.view().catalog(), other) => {
+                self.setup.peers[index] = peer;
             }
             // An address from this node's configuration takes precedence: the other node may be
             // reached by a different one from here.
@@ -414,19 +414,27 @@ pub(super) fn has_rejoined(catalog: &Catalog, other: &Introduction) -> bool {
 /// Whether the cluster contains only the defaults that it was bootstrapped with.
 fn is_unused(catalog: &Catalog) -> bool {
     let mut vhosts = catalog.vhosts();
-    let is_added = |exchange: &str| predeclared(exchange).is_none() && exchange != EVENT_EXCHANGE;
-    let is_empty = |vhost: &Vhost| {
-        let mut exchanges = catalog.exchanges(&vhost.name);
-        let policies =
-            [false, true].map(|operator| catalog.policies(&vhost.name, operator).count());
-        !exchanges.any(|exchange| is_added(&exchange.name)) && policies == [0, 0]
-    };
-    let has_first_vhost_only =
-        vhosts.next().is_none_or(|vhost| is_empty(vhost)) && vhosts.next().is_none();
-    has_first_vhost_only
+    let is_first_vhost_unused = vhosts
+        .next()
+        .is_none_or(|vhost| is_vhost_unused(catalog, vhost));
+    let has_more_vhosts = vhosts.next().is_some();
+    is_first_vhost_unused
+        && !has_more_vhosts
         && catalog.all_queues().next().is_none()
         && catalog.users().count() <= 1
         && catalog.parameters().next().is_none()
+}
+
+/// Whether `vhost` has no policy of either kind, and only the exchanges that the broker declares.
+fn is_vhost_unused(catalog: &Catalog, vhost: &Vhost) -> bool {
+    let has_added_exchange = catalog.exchanges(&vhost.name).any(|exchange| {
+        let name: &str = &exchange.name;
+        predeclared(name).is_none() && name != EVENT_EXCHANGE
+    });
+    let has_policy = [false, true]
+        .into_iter()
+        .any(|of_operator| catalog.policies(&vhost.name, of_operator).count() > 0);
+    !has_added_exchange && !has_policy
 }
 
 #[cfg(test)]
@@ -460,7 +468,7 @@ mod tests {
                 recovery_epoch,
             };
             assert_eq!(
-                own.unlisted_by(&other(theirs)),
+                own.conflict_if_unlisted_by(&other(theirs)),
                 *conflict,
                 "{may_bootstrap} {may_have_lost_log} {recovery_epoch} {theirs:?}"
             );

@@ -24,9 +24,9 @@ impl MetadataReplica {
         }
     }
 
-    /// Tells the operator when the last node has been upgraded.
-    pub(super) fn suggest_switch(&self) {
-        let catalog = self.shell.core().machine().catalog();
+    /// Suggests to the operator to enable the new feature flags, if all nodes have been upgraded.
+    pub(super) fn suggest_feature_flags(&self) {
+        let catalog = self.applied_catalog();
         let version = self.setup.io.versions.supported();
         if self.joined && version > catalog.version() && catalog.nodes_behind(version).is_empty() {
             tracing::info!(
@@ -49,41 +49,69 @@ impl MetadataReplica {
         recovery.filter(|recovery| recovery.cluster_id != catalog.cluster_id())
     }
 
+    /// Whether `node` stays in the cluster after the pending forced recovery. True for every node
+    /// if no recovery is pending.
+    pub(super) fn survives_recovery(&self, catalog: &Catalog, node: NodeId) -> bool {
+        self.pending_recovery(catalog)
+            .is_none_or(|recovery| recovery.survivors.contains(&node))
+    }
+
     /// Tells the transport which nodes to connect to: those of the metadata, and those that this
     /// node knew before.
     pub(super) fn update_peers(&self) {
         let catalog = self.setup.client.view().catalog();
-        let own = self.setup.directory.node();
-        let has_joined = |node| catalog.node(node).is_some_and(|known| known.joined > 0);
         let mut peers = self.setup.peers.clone();
-        peers.retain(|peer| {
-            // A founder is reached at its configured address. The address of a node that joined
-            // later is in the metadata, and so are newer addresses than those that this node
-            // learned when it joined.
-            let is_configured = self.setup.seeds.contains(&peer.node) && !has_joined(peer.node);
-            let has_newer_address = catalog.node(peer.node).is_some() && !is_configured;
-            let is_back = |introduction| has_rejoined(&catalog, introduction);
-            let is_removed = catalog.is_gone(peer.node)
-                && !self.introductions.get(&peer.node).is_some_and(is_back);
-            !is_removed && !has_newer_address
-        });
-        for (node, known) in catalog.nodes() {
+        peers.retain(|peer| self.keeps_known_address(&catalog, peer.node));
+        for (node, record) in catalog.nodes() {
             if !peers.iter().any(|peer| peer.node == node) {
                 peers.push(Peer {
                     node,
-                    name: known.name.clone(),
-                    address: known.address.clone(),
+                    name: record.name.clone(),
+                    address: record.address.clone(),
                 });
             }
         }
-        // A node that has moved cannot change the metadata before others reach it, so its own word
-        // counts. Only among founders the configuration wins, because it may name another way to
-        // the node.
+        self.use_introduced_addresses(&catalog, &mut peers);
+
+        let this_node = self.setup.directory.node();
+        peers.retain(|peer| peer.node != this_node && self.survives_recovery(&catalog, peer.node));
+
+        let forgotten = catalog
+            .forgotten()
+            .map(|(node, record)| (node, record.until));
+        let transport = &self.setup.io.transport;
+        transport.set_forgotten(forgotten.collect());
+        transport.set_peers(peers);
+    }
+
+    /// Whether to connect to `node` at the address that this node knows from outside the metadata:
+    /// from its configuration, from joining or from an introduction.
+    fn keeps_known_address(&self, catalog: &Catalog, node: NodeId) -> bool {
+        // A founder is reached at its configured address. The address of a node that joined later
+        // is in the metadata, and so are newer addresses than those that this node learned when it
+        // joined.
+        let is_configured = self.setup.seeds.contains(&node) && !joined_later(catalog, node);
+        let has_newer_address = catalog.node(node).is_some() && !is_configured;
+
+        let is_back = self
+            .introductions
+            .get(&node)
+            .is_some_and(|other| has_rejoined(catalog, other));
+        let is_removed = catalog.is_gone(node) && !is_back;
+        !is_removed && !has_newer_address
+    }
+
+    /// Replaces the addresses of `peers` with those that they gave in their introductions, because
+    /// a node that has moved cannot change the metadata before others reach it.
+    fn use_introduced_addresses(&self, catalog: &Catalog, peers: &mut [Peer]) {
+        let this_node = self.setup.directory.node();
         let membership = self.setup.membership.view();
-        for peer in peers
-            .iter_mut()
-            .filter(|peer| has_joined(peer.node) || has_joined(own))
-        {
+        for peer in peers {
+            // Between two founders the configuration wins, because it may name another route to
+            // the node.
+            if !joined_later(catalog, peer.node) && !joined_later(catalog, this_node) {
+                continue;
+            }
             if let Some(other) = self.introductions.get(&peer.node)
                 && membership.relation_to(other) == Relation::Same
                 && !other.address.is_empty()
@@ -92,15 +120,6 @@ impl MetadataReplica {
                 peer.address.clone_from(&other.address);
             }
         }
-        let recovery = self.pending_recovery(&catalog);
-        let survives = |node| recovery.is_none_or(|recovery| recovery.survivors.contains(&node));
-        peers.retain(|peer| peer.node != own && survives(peer.node));
-        let forgotten = catalog
-            .forgotten()
-            .map(|(node, forgotten)| (node, forgotten.until));
-        let transport = &self.setup.io.transport;
-        transport.set_forgotten(forgotten.collect());
-        transport.set_peers(peers);
     }
 
     /// Extends the metadata's group to all nodes of the cluster, if this replica leads it. Nodes
@@ -112,12 +131,20 @@ impl MetadataReplica {
         }
         let core = self.shell.core();
         let catalog = core.machine().catalog();
-        let is_up = |node: &NodeId| self.peers.get(node).is_some_and(|state| state.is_up());
-        let nodes = catalog.nodes().map(|(node, _)| node).filter(is_up);
-        let mut voters: Vec<NodeId> = core.members().iter().copied().chain(nodes).collect();
+        let reachable_nodes = catalog
+            .nodes()
+            .map(|(node, _)| node)
+            .filter(|node| self.is_reachable(*node));
+        let mut voters: Vec<NodeId> = core
+            .members()
+            .iter()
+            .copied()
+            .chain(reachable_nodes)
+            .collect();
         voters.retain(|node| !catalog.is_gone(*node) && !self.leaving.contains_key(node));
         voters.sort_unstable();
         voters.dedup();
+
         let target = TargetMembers {
             voters: &voters,
             preferred_leader: 0,
@@ -126,26 +153,27 @@ impl MetadataReplica {
         self.shell.reconfigure(&target, &voters);
     }
 
-    /// Runs the reconciler, and submits its changes.
+    /// Runs the reconciler, which decides where queues should move, and submits its changes.
     pub(super) fn reconcile(&mut self) {
         let peers = &self.peers;
         let alarms = &self.setup.alarms;
-        let own = self.setup.io.node;
+        let this_node = self.setup.io.node;
         let is_short_of_disk = |node| {
             alarms
                 .nodes()
                 .iter()
-                .any(|(of, active)| *of == node && active.disk)
+                .any(|(id, active)| *id == node && active.disk)
         };
         let facts = Facts {
             now_ms: self.ticks * TICK_MS,
             leads_metadata: self.role == Role::Leader && self.joined,
             is_reachable: &|node| {
-                node == own || peers.get(&node).is_some_and(|state| state.is_up())
+                node == this_node || peers.get(&node).is_some_and(|state| state.is_up())
             },
             // A new replica would not catch up on a sick disk either.
             has_disk_alarm: &|node| is_short_of_disk(node) || self.setup.directory.is_sick(node),
         };
+
         let catalog = self.shell.core().machine().catalog();
         for (change, reason) in self.reconciler.tick(catalog, &facts) {
             if let Change::PlaceQueue {
@@ -154,48 +182,41 @@ impl MetadataReplica {
                 leader,
                 ..
             } = &change
-                && let (Some(queue), Some(reason)) = (catalog.queue_by_group(*group), reason)
+                && let Some(queue) = catalog.queue_by_group(*group)
+                && let Some(reason) = reason
             {
-                let nodes =
-                    Vec::from_iter(replicas.iter().map(|node| self.name_of(*node))).join(", ");
-                tracing::info!(queue = %queue.resource(), nodes, leader = self.name_of(*leader), "moving a queue: {reason}");
+                let names: Vec<String> = replicas.iter().map(|node| self.name_of(*node)).collect();
+                tracing::info!(
+                    queue = %queue.resource(),
+                    nodes = names.join(", "),
+                    leader = self.name_of(*leader),
+                    "moving a queue: {reason}"
+                );
             }
             self.setup.client.submit_later(change);
         }
     }
 
-    /// The node's name, for the log.
+    /// The name of `node` for the log, or its id if the name is unknown.
     pub(super) fn name_of(&self, node: NodeId) -> String {
-        let known = self
-            .shell
-            .core()
-            .machine()
-            .catalog()
-            .node(node)
-            .map(|known| &known.name);
-        let configured = self
-            .setup
-            .peers
-            .iter()
-            .find(|peer| peer.node == node)
-            .map(|peer| &peer.name);
-        known
-            .or(configured)
-            .map_or_else(|| node.to_string(), String::clone)
+        if let Some(record) = self.applied_catalog().node(node) {
+            return record.name.clone();
+        }
+        match self.setup.peers.iter().find(|peer| peer.node == node) {
+            Some(peer) => peer.name.clone(),
+            None => node.to_string(),
+        }
     }
 
     /// Whether this node is in maintenance mode.
-    pub fn drains(&self) -> bool {
-        let own = self.setup.directory.node();
+    pub fn is_draining(&self) -> bool {
         let catalog = self.setup.client.view().catalog();
-        catalog
-            .nodes()
-            .any(|(node, known)| node == own && known.draining)
+        is_node_draining(&catalog, self.setup.directory.node())
     }
 
-    /// Acts on the present state of the sick disks, after `node` has begun or ceased to hand its
-    /// queues over.
-    pub(super) fn follow_sickness(&mut self, node: NodeId) {
+    /// Passes the current set of nodes with sick disks to the Raft group, and acts on it. Called
+    /// when `node` has begun or ceased to hand its queues over.
+    pub(super) fn update_sick_nodes(&mut self, node: NodeId) {
         let was_sick = self.shell.core().is_sick(node);
         self.shell.handle(self.setup.directory.sick_nodes_event());
 
@@ -206,30 +227,44 @@ impl MetadataReplica {
         }
 
         if self.shell.core().must_give_way() {
-            self.transfer_leadership();
+            self.transfer_leadership_if_unfit();
         }
         self.answer_barriers();
     }
 
-    /// Transfers the leadership of the metadata's group away from a node that is sick or in
-    /// maintenance mode, if another node can lead.
-    pub(super) fn transfer_leadership(&mut self) {
-        if self.role != Role::Leader || !(self.drains() || self.shell.core().must_give_way()) {
+    /// Transfers the leadership of the metadata's group away from this node if it is sick or in
+    /// maintenance mode, and another node can lead.
+    pub(super) fn transfer_leadership_if_unfit(&mut self) {
+        if self.role != Role::Leader {
             return;
         }
-        let catalog = self.setup.client.view().catalog();
-        let own = self.setup.directory.node();
         let core = self.shell.core();
-        let drains = |node: NodeId| {
-            catalog
-                .nodes()
-                .any(|(id, known)| id == node && known.draining)
-        };
-        let can_lead = |node: &NodeId| {
-            *node != own && !drains(*node) && !core.is_sick(*node) && core.has_caught_up(*node)
-        };
-        if let Some(successor) = core.members().iter().copied().find(can_lead) {
+        if !self.is_draining() && !core.must_give_way() {
+            return;
+        }
+
+        let catalog = self.setup.client.view().catalog();
+        let this_node = self.setup.directory.node();
+        let successor = core.members().iter().copied().find(|&node| {
+            node != this_node
+                && !is_node_draining(&catalog, node)
+                && !core.is_sick(node)
+                && core.has_caught_up(node)
+        });
+        if let Some(successor) = successor {
             self.shell.handle(Event::TransferLeader(successor));
         }
     }
+}
+
+/// Whether `catalog` lists `node` as one that joined the existing cluster, and so is no founder.
+fn joined_later(catalog: &Catalog, node: NodeId) -> bool {
+    catalog.node(node).is_some_and(|record| record.joined > 0)
+}
+
+/// Whether `catalog` lists `node` as being in maintenance mode.
+fn is_node_draining(catalog: &Catalog, node: NodeId) -> bool {
+    catalog
+        .nodes()
+        .any(|(id, record)| id == node && record.draining)
 }

@@ -25,9 +25,10 @@ impl MetadataReplica {
         self.shell.core().status().last_index < self.last_declaration
     }
 
-    /// Asks for one more entry while ids may be reused, because the leader may have no replica of
-    /// those queues.
-    pub(super) fn pass_stored_ids(&self) {
+    /// Requests an entry that changes nothing, as long as a new queue could get the id of one in
+    /// this node's store. The leader cannot be relied on for that: it may have no replica of those
+    /// queues.
+    pub(super) fn advance_log_past_stored_ids(&self) {
         if self.joined && self.requests.is_empty() && self.may_reuse_id() {
             self.setup.client.submit_later(Change::NoOp);
         }

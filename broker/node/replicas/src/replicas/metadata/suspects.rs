@@ -17,8 +17,9 @@ use super::MetadataReplica;
 /// The interval in ticks at which the leader asks about a suspect again, until it is heard or
 /// marked down.
 const ASK_AGAIN_TICKS: u32 = 10;
-/// A leader hands the metadata over if the others hear a node for this long that it does not. That
-/// node learns of changes only from the leader, and is not ready after 5 s without them.
+/// Ticks after which a leader transfers its leadership if it cannot reach a node that the others
+/// reach. That node learns of changes only from the leader, and is not ready after 5 s without
+/// them.
 const DISPUTE_TICKS: u32 = 3 * ASK_AGAIN_TICKS;
 /// An unreachable node's inboxes are deleted after five seconds, because every publish to them
 /// waits, and their bindings can be wide.
@@ -36,48 +37,51 @@ pub(super) struct Suspect {
 }
 
 impl MetadataReplica {
-    /// Suspects each live node that this leader does not hear. That includes nodes that it has
-    /// never reached.
+    /// Suspects each live node that this leader cannot reach, including nodes that it has never
+    /// reached. Called at each tick.
     pub(super) fn watch_nodes(&mut self) {
         if self.role != Role::Leader {
             self.suspects.clear();
-            return self.unreachable_ticks.clear();
+            self.unreachable_ticks.clear();
+            return;
         }
+
         let catalog = self.setup.client.view().catalog();
-        let own = self.setup.io.node;
-        let absent = Vec::from_iter(
-            catalog
-                .nodes()
-                .filter(|(id, known)| known.live && *id != own && !self.hears(*id)),
-        );
+        let this_node = self.setup.io.node;
+        let unreachable_nodes: Vec<_> = catalog
+            .nodes()
+            .filter(|(id, record)| record.live && *id != this_node && !self.is_reachable(*id))
+            .collect();
+        let is_unreachable = |node: &NodeId| unreachable_nodes.iter().any(|(id, _)| id == node);
         self.unreachable_ticks
-            .retain(|node, _| absent.iter().any(|(id, _)| id == node));
-        self.suspects
-            .retain(|node, _| absent.iter().any(|(id, _)| id == node));
-        for (id, known) in absent {
-            let ticks = *self
+            .retain(|node, _| is_unreachable(node));
+        self.suspects.retain(|node, _| is_unreachable(node));
+
+        for (node, record) in unreachable_nodes {
+            let ticks = self
                 .unreachable_ticks
-                .entry(id)
-                .and_modify(|ticks| *ticks += 1)
-                .or_default();
-            if let Some(suspect) = self.suspects.get_mut(&id) {
+                .get(&node)
+                .map_or(0, |ticks| ticks + 1);
+            self.unreachable_ticks.insert(node, ticks);
+
+            if let Some(suspect) = self.suspects.get_mut(&node) {
                 suspect.ticks += 1;
-                if suspect.ticks % DISPUTE_TICKS == 0 {
-                    self.leave_to_others(id);
+                if suspect.ticks.is_multiple_of(DISPUTE_TICKS) {
+                    self.transfer_leadership_to_reach(node);
                 }
             }
             if ticks.is_multiple_of(ASK_AGAIN_TICKS) {
-                self.suspect(known.process);
+                self.ask_for_witnesses(record.process);
             }
         }
     }
 
-    /// Transfers the leadership to a voter that seems to hear the suspect.
-    fn leave_to_others(&mut self, suspect: NodeId) {
+    /// Transfers the leadership to a voter that seems to reach `suspect`, if there is one.
+    fn transfer_leadership_to_reach(&mut self, suspect: NodeId) {
         let core = self.shell.core();
         let witnesses = &self.suspects[&suspect].witnesses;
         let may_lead = |voter: &NodeId| {
-            !witnesses.contains(voter) && self.hears(*voter) && core.has_caught_up(*voter)
+            !witnesses.contains(voter) && self.is_reachable(*voter) && core.has_caught_up(*voter)
         };
         if let Some(successor) = core.members().iter().copied().find(may_lead) {
             tracing::warn!(
@@ -88,32 +92,39 @@ impl MetadataReplica {
         }
     }
 
-    /// Replaces the suspicion of a node with what follows from its new state.
+    /// Ends the suspicion of `node`, whose peer link has changed to `state`, and begins a new one
+    /// if the node looks dead.
     pub(super) fn update_suspect(&mut self, node: NodeId, state: PeerState) {
+        let previous_suspect = self.suspects.remove(&node);
         // An incarnation that has a successor needs no witnesses.
-        if let Some(Suspect { process, .. }) = self.suspects.remove(&node)
+        if let Some(Suspect { process, .. }) = previous_suspect
             && process.incarnation < state.incarnation()
         {
             self.setup.client.submit_later(Change::NodeDown { process });
         }
+
         match state {
-            PeerState::Dead { incarnation } => self.suspect(NodeIncarnation { node, incarnation }),
-            PeerState::Up { .. } => drop(self.unreachable_ticks.remove(&node)),
+            PeerState::Dead { incarnation } => {
+                self.ask_for_witnesses(NodeIncarnation { node, incarnation });
+            }
+            PeerState::Up { .. } => {
+                self.unreachable_ticks.remove(&node);
+            }
             PeerState::Unreachable { .. } => {}
         }
     }
 
-    /// Asks the other voters to answer as soon as they do not hear the node either, if this replica
-    /// leads.
-    fn suspect(&mut self, process: NodeIncarnation) {
+    /// Makes `process` a suspect, and asks the other voters to answer as soon as they cannot reach
+    /// it either. Does nothing unless this replica leads.
+    fn ask_for_witnesses(&mut self, process: NodeIncarnation) {
         if self.role != Role::Leader {
             return;
         }
-        if self
+        let is_new_suspect = self
             .suspects
             .get(&process.node)
-            .is_none_or(|known| known.process != process)
-        {
+            .is_none_or(|suspect| suspect.process != process);
+        if is_new_suspect {
             let suspect = Suspect {
                 process,
                 request: self.next_barrier,
@@ -123,11 +134,12 @@ impl MetadataReplica {
             self.suspects.insert(process.node, suspect);
             self.next_barrier += 1;
         }
+
         let request = self.suspects[&process.node].request;
         for voter in self.shell.core().members().to_vec() {
             if voter == self.setup.directory.node() {
                 self.add_witness(voter, request);
-            } else if self.hears(voter) {
+            } else if self.is_reachable(voter) {
                 let question = Barrier {
                     request,
                     suspect: process.node,
@@ -138,9 +150,9 @@ impl MetadataReplica {
         }
     }
 
-    /// Counts a voter's answer. Once a majority has answered, the suspect is marked down if it is
-    /// dead, or has been unreachable for [`super::Setup::down_after_ticks`]. Otherwise a later
-    /// verdict needs new witnesses.
+    /// Counts the answer of `voter` that it cannot reach the suspect of `request` either. A
+    /// majority of such witnesses ends the suspicion with a verdict; a later verdict needs new
+    /// ones.
     pub(super) fn add_witness(&mut self, voter: NodeId, request: u64) {
         let Some(suspect) = self
             .suspects
@@ -150,27 +162,37 @@ impl MetadataReplica {
             return;
         };
         suspect.witnesses.insert(voter);
-        if 2 * suspect.witnesses.len() <= self.shell.core().members().len() {
-            return;
+
+        let has_majority = 2 * suspect.witnesses.len() > self.shell.core().members().len();
+        if has_majority {
+            let process = suspect.process;
+            self.suspects.remove(&process.node);
+            self.act_on_confirmed_suspect(process);
         }
-        let process = suspect.process;
+    }
+
+    /// Marks down an incarnation that a majority cannot reach, if it is dead or has been
+    /// unreachable for [`super::Setup::down_after_ticks`]. Until then, it only loses its inboxes,
+    /// after [`INBOX_TICKS`].
+    fn act_on_confirmed_suspect(&self, process: NodeIncarnation) {
         let client = &self.setup.client;
-        self.suspects.remove(&process.node);
-        let ticks = self
+        let unreachable_ticks = self
             .unreachable_ticks
             .get(&process.node)
             .copied()
             .unwrap_or(0);
-        let is_dead = |state: &PeerState| matches!(*state, PeerState::Dead { incarnation } if incarnation >= process.incarnation);
-        if self.peers.get(&process.node).is_some_and(is_dead)
-            || ticks >= self.setup.down_after_ticks
-        {
+        let is_dead = matches!(
+            self.peers.get(&process.node),
+            Some(PeerState::Dead { incarnation }) if *incarnation >= process.incarnation
+        );
+
+        if is_dead || unreachable_ticks >= self.setup.down_after_ticks {
             client.submit_later(Change::NodeDown { process });
-        } else if ticks >= INBOX_TICKS {
+        } else if unreachable_ticks >= INBOX_TICKS {
             let catalog = client.view().catalog();
-            catalog
-                .exclusive_queues(process.inbox_owner())
-                .for_each(|inbox| client.remove_queue(inbox.group));
+            for inbox in catalog.exclusive_queues(process.inbox_owner()) {
+                client.remove_queue(inbox.group);
+            }
         }
     }
 }

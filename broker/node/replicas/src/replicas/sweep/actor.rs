@@ -9,14 +9,21 @@ use super::Sweep;
 use crate::queue::handle::SweepEvent;
 
 /// The capacity of the mailbox. Peers' digests beyond it are dropped, and sent again.
-pub(in crate::replicas) const MAILBOX: usize = 4_096;
+pub(in crate::replicas) const MAILBOX_CAPACITY: usize = 4_096;
 /// The longest delay of the timer, because the node's clock may be corrected meanwhile.
 const DELAY_MAX_MS: u64 = 10_000;
 
+/// Passes events to the [`Sweep`], and takes its steps when they are due.
 pub(in crate::replicas) struct SweepActor {
     sweep: Sweep,
-    /// The timer, and when it fires.
-    timer: Option<(SpawnHandle, u64)>,
+    timer: Option<Timer>,
+}
+
+/// The timer for the sweep's next step.
+#[derive(Clone, Copy)]
+struct Timer {
+    handle: SpawnHandle,
+    due_ms: u64,
 }
 
 impl SweepActor {
@@ -27,35 +34,33 @@ impl SweepActor {
     /// Takes a step if one is due, even while the mailbox never empties, and sets the timer for the
     /// next.
     fn advance(&mut self, ctx: &mut Context<Self>) {
-        if self
-            .sweep
-            .next_step_ms(own_ms())
-            .is_some_and(|due_ms| due_ms <= own_ms())
-        {
+        let next_step_ms = self.sweep.next_step_ms(own_ms());
+        if next_step_ms.is_some_and(|due_ms| due_ms <= own_ms()) {
             self.sweep.step(own_ms);
         }
-        let now = own_ms();
-        let Some(due_ms) = self
-            .sweep
-            .next_step_ms(now)
-            .map(|due_ms| due_ms.min(now + DELAY_MAX_MS))
-        else {
+        self.set_timer(ctx);
+    }
+
+    /// Sets the timer for the sweep's next step, unless it fires early enough already.
+    fn set_timer(&mut self, ctx: &mut Context<Self>) {
+        let now_ms = own_ms();
+        let Some(next_step_ms) = self.sweep.next_step_ms(now_ms) else {
             return;
         };
-        if self.timer.is_none_or(|(_, armed_ms)| due_ms < armed_ms) {
-            self.timer
-                .take()
-                .into_iter()
-                .for_each(|(timer, _)| _ = ctx.cancel_future(timer));
-            let timer = ctx.run_later(
-                Duration::from_millis(due_ms.saturating_sub(now)),
-                |actor, ctx| {
-                    actor.timer = None;
-                    actor.advance(ctx);
-                },
-            );
-            self.timer = Some((timer, due_ms));
+        let due_ms = next_step_ms.min(now_ms + DELAY_MAX_MS);
+        if let Some(timer) = self.timer {
+            if timer.due_ms <= due_ms {
+                return;
+            }
+            ctx.cancel_future(timer.handle);
         }
+
+        let delay = Duration::from_millis(due_ms.saturating_sub(now_ms));
+        let handle = ctx.run_later(delay, |actor, ctx| {
+            actor.timer = None;
+            actor.advance(ctx);
+        });
+        self.timer = Some(Timer { handle, due_ms });
     }
 }
 

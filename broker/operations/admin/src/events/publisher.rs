@@ -127,7 +127,7 @@ impl Admin {
             tokio::select! {
                 () = events.arrived.notified() => {}
                 () = sleep_until(sweep_at) => {}
-                Some(()) = OptionFuture::from(publisher.client.as_ref().map(Client::turned)) => {}
+                Some(()) = OptionFuture::from(publisher.client.as_ref().map(Client::next_turn)) => {}
             }
         }
     }

@@ -58,7 +58,7 @@ pub(crate) fn check_stores(catalog: &Catalog) -> Result<(), warren_config::Error
         .all_queues()
         .filter(|queue| queue.purpose == Purpose::Store)
     {
-        kinds.of(store).map_err(|reason| {
+        kinds.for_queue(store).map_err(|reason| {
             warren_config::Error::Usage(format!("vhost '{}': {reason}", store.vhost))
         })?;
     }

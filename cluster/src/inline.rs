@@ -1,13 +1,13 @@
-//! Inline execution: a thread does short work for another one at the end of its own turn, in place
-//! of waking that one.
+//! Inline execution: a thread does short work for another one at the end of its own turn, instead
+//! of waking that thread.
 //!
 //! Under light load, a wake-up costs several times as much as the work that it is for. So an idle
 //! replica handles a short message on the sender's thread, and a peer link's frame is written by
 //! the thread that has filled it.
 //!
-//! A job runs after what deferred it has returned, so no lock of that is held, and one frame has
-//! all that the turn has sent. A thread takes only a few jobs in a turn. Under load the rest go to
-//! their own threads, which then work in parallel.
+//! A job runs only after the code that deferred it has returned. So that code holds no lock any
+//! more, and a single frame carries all that the turn has sent. A thread takes only a few jobs in a
+//! turn. Under load the remaining work goes to its own threads, which then run in parallel.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -15,16 +15,18 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-/// The jobs of one turn: enough for a few queues, and for both tasks of the links to four peers.
+/// The most jobs in one turn: enough for a few queues, and for both tasks of the links to four
+/// peers.
 const JOBS_MAX: usize = 12;
 
 /// Work that has a thread of its own, and may run on any other.
 pub trait Job: Send + Sync {
     /// Does the work, or leaves it to the job's own thread. Must not wait for a lock that is held
-    /// for long.
+    /// for long. `thread` is the kind of the calling thread.
     fn run(self: Arc<Self>, thread: Thread);
 
-    /// Whether the jobs that it defers follow it at once, because other threads rely on them.
+    /// Whether the jobs that this job defers run directly after it, ahead of those that were
+    /// waiting already. That is needed if other threads rely on them.
     fn is_continued(&self) -> bool {
         false
     }
@@ -33,85 +35,101 @@ pub trait Job: Send + Sync {
 /// The kind of thread that runs a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Thread {
-    /// One that runs actors. It may do whatever an actor does.
+    /// A thread that runs actors. It may do whatever an actor does.
     Worker,
-    /// That of the peer links or of the log's writer. The whole node waits for it.
+    /// The thread of the peer links or of the log writer. The whole node waits for it.
     Io,
 }
 
+/// The jobs that one thread runs at the end of its current turn.
 #[derive(Default)]
-struct Turn {
+struct JobQueue {
     jobs: VecDeque<Arc<dyn Job>>,
-    /// How many more jobs it takes.
-    room: usize,
-    /// The thread's task in [`serve`].
-    task: Option<Waker>,
+    /// How many more jobs the thread accepts in this turn.
+    free_slots: usize,
+    /// Wakes the thread's task in [`serve`].
+    waker: Option<Waker>,
 }
 
 thread_local! {
-    static TURN: RefCell<Turn> = RefCell::default();
+    static JOB_QUEUE: RefCell<JobQueue> = RefCell::default();
 }
 
-/// Has this thread run `job` at the end of its turn. If it returns false, the caller must wake the
-/// job's own thread.
-pub fn defer<J: Job + 'static>(job: &Arc<J>) -> bool {
-    let add = |turn: &mut Turn| {
-        if turn.room == 0 {
+impl JobQueue {
+    /// Adds a job, unless it is waiting already. Returns false if the turn accepts no more jobs.
+    fn try_add<J: Job + 'static>(&mut self, job: &Arc<J>) -> bool {
+        if self.free_slots == 0 {
             return false;
         }
-        if !turn
+        let is_waiting = self
             .jobs
             .iter()
-            .any(|known| std::ptr::addr_eq(Arc::as_ptr(known), Arc::as_ptr(job)))
-        {
-            turn.room -= 1;
-            turn.jobs.push_back(job.clone());
-            turn.task.take().into_iter().for_each(Waker::wake);
+            .any(|other| std::ptr::addr_eq(Arc::as_ptr(other), Arc::as_ptr(job)));
+        if is_waiting {
+            return true;
+        }
+
+        self.free_slots -= 1;
+        self.jobs.push_back(job.clone());
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
         }
         true
-    };
-    // It fails while the thread ends.
-    TURN.try_with(|turn| add(&mut turn.borrow_mut()))
+    }
+}
+
+/// Asks this thread to run `job` at the end of its turn, and returns whether it will. If not, the
+/// caller must wake the job's own thread.
+pub fn defer<J: Job + 'static>(job: &Arc<J>) -> bool {
+    // The thread-local queue is gone while the thread ends.
+    JOB_QUEUE
+        .try_with(|queue| queue.borrow_mut().try_add(job))
         .unwrap_or(false)
 }
 
-/// Makes the thread of a single-threaded runtime take jobs. Its turn ends when the tasks have run
-/// that were runnable before the first job. Never completes.
+/// Makes the thread of a single-threaded runtime accept jobs and run them. Never completes.
+///
+/// A turn of that thread ends when all tasks have run that were runnable before its first job was
+/// deferred.
 pub async fn serve(thread: Thread) {
     poll_fn(|context| {
         run_jobs(thread);
-        TURN.with_borrow_mut(|turn| {
-            (turn.room, turn.task) = (JOBS_MAX, Some(context.waker().clone()))
+        JOB_QUEUE.with_borrow_mut(|queue| {
+            queue.free_slots = JOBS_MAX;
+            queue.waker = Some(context.waker().clone());
         });
         Poll::Pending
     })
     .await
 }
 
-/// For a thread without a runtime: `work` is one turn.
+/// Runs `work` as one turn of a thread that has no runtime, and then the jobs that it has deferred.
 pub fn turn(thread: Thread, work: impl FnOnce()) {
-    TURN.with_borrow_mut(|turn| turn.room = JOBS_MAX);
+    JOB_QUEUE.with_borrow_mut(|queue| queue.free_slots = JOBS_MAX);
     work();
     run_jobs(thread);
-    TURN.with_borrow_mut(|turn| turn.room = 0);
+    JOB_QUEUE.with_borrow_mut(|queue| queue.free_slots = 0);
 }
 
-/// Calls `work`, during which the thread takes no jobs.
+/// Runs `work`, during which this thread refuses all jobs, so that their own threads are woken.
 pub fn refusing(work: impl FnOnce()) {
-    let room = TURN.with_borrow_mut(|turn| std::mem::take(&mut turn.room));
+    let free_slots = JOB_QUEUE.with_borrow_mut(|queue| std::mem::take(&mut queue.free_slots));
     work();
-    TURN.with_borrow_mut(|turn| turn.room = room);
+    JOB_QUEUE.with_borrow_mut(|queue| queue.free_slots = free_slots);
 }
 
+/// Runs this thread's jobs until none is left, including those that they defer.
 fn run_jobs(thread: Thread) {
-    while let Some((job, waiting)) =
-        TURN.with_borrow_mut(|turn| Some((turn.jobs.pop_front()?, turn.jobs.len())))
-    {
-        let is_continued = job.is_continued();
-        job.run(thread);
-        if is_continued {
-            TURN.with_borrow_mut(|turn| turn.jobs.rotate_left(waiting));
+    while let Some(job) = JOB_QUEUE.with_borrow_mut(|queue| queue.jobs.pop_front()) {
+        if !job.is_continued() {
+            job.run(thread);
+            continue;
         }
+
+        // The jobs that this one adds are moved in front of the older ones.
+        let older_jobs = JOB_QUEUE.with_borrow(|queue| queue.jobs.len());
+        job.run(thread);
+        JOB_QUEUE.with_borrow_mut(|queue| queue.jobs.rotate_left(older_jobs));
     }
 }
 

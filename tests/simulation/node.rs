@@ -33,7 +33,7 @@ use warren_replicas::disk_watch::DiskWatch;
 use warren_replicas::node::{Forwarded, NodeInbox, Reports};
 use warren_replicas::queue::environment::Environment;
 use warren_replicas::queue::replica::QueueReplica;
-use warren_replicas::queue::supervisor::SupervisedReplica;
+use warren_replicas::queue::supervisor::{ActorNext, SupervisedReplica};
 use warren_replicas::queue::transient::TransientQueue;
 use warren_replicas::queue::{Kinds, WakeSchedule};
 use warren_replicas::replicas::exchange::ExchangeRoutes;
@@ -737,12 +737,12 @@ impl NodeProcess {
             .iter()
             .map(|(group, queue)| (group, Some(queue.next_wake(wall_ms))));
         for (group, wake) in replicas.chain(transients) {
-            let Some((due, look)) = wake else {
+            let Some(wake) = wake else {
                 alarms.remove(group);
                 continue;
             };
             let alarm = alarms.entry(*group).or_default();
-            let Some(due_ms) = alarm.schedule.update(due, look) else {
+            let Some(due_ms) = alarm.schedule.update(wake) else {
                 continue;
             };
             let due_us = now_us + 1_000 * due_ms.saturating_sub(wall_ms).max(1);
@@ -773,7 +773,7 @@ impl NodeProcess {
         let is_due = alarm.schedule.needs_entry(wall_ms);
         if let Some(replica) = self.queues.get_mut(&group) {
             replica.wake(is_due, wall_ms)?;
-            if replica.fall_dormant(wall_ms)? {
+            if replica.fall_dormant(wall_ms)? == ActorNext::Stop {
                 self.queues.remove(&group);
                 self.peek(wall_ms);
             }

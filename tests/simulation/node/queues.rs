@@ -53,7 +53,7 @@ impl NodeProcess {
         let directory = self.directory.clone();
         let metadata = self.client.clone();
         let kind = Kinds(warren_mqtt::MACHINES.into())
-            .of(&queue)
+            .for_queue(&queue)
             .expect("the node has all machines");
         let mut transient = TransientQueue::new(queue, kind, directory, metadata, pool, wall_ms);
         transient.begin(wall_ms);

@@ -36,44 +36,62 @@ mod utilisation;
 pub use affinity::Affinity;
 pub use dead_letters::Revived;
 pub use driver::Driver;
-pub use kinds::{Kinds, MachineKind};
-pub use schedule::{Deadline, WakeSchedule};
+pub use kinds::{Kinds, MachineKind, UnknownMachine};
+pub use schedule::{Deadline, NextWake, WakeSchedule};
+
+/// The capacity of an ordinary queue's mailbox, in messages.
+const MAILBOX_CAPACITY: usize = 1_024;
+/// The capacity of the mailbox of a protocol's store or inbox, which can get a message from each
+/// device at once. If the mailbox dropped them, and Raft's messages with them, the devices' retries
+/// would keep it full.
+const PROTOCOL_MAILBOX_CAPACITY: usize = 1 << 18;
+
+/// Whether a sender respects the capacity of a queue's mailbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SendMode {
+    /// A full mailbox refuses the message.
+    Offer,
+    /// The message is enqueued even if the mailbox is full.
+    Force,
+}
 
 /// The settings for a new state machine: those from the queue's declaration, since they never
 /// change. Policies come later, through the log.
-pub fn declared(queue: &Queue) -> machine::Config {
-    // These have no arguments.
-    if !queue.is_listed() {
-        return machine_config(
-            queue,
-            Arguments {
-                policies: Box::default(),
-                ..queue.settings.clone()
-            },
-        );
-    }
-    machine_config(
-        queue,
-        Arguments::read(queue.kind, &queue.arguments.unpack()),
-    )
-}
-
-/// The capacity of a queue's mailbox, in messages, and its actor's turn.
-///
-/// A protocol's store or inbox can get a message from each device at once. If its mailbox dropped
-/// them, and Raft's messages with them, the devices' repeats would keep it full. With a common turn
-/// it would fall behind its thread's connections.
-fn allowance(queue: &Queue) -> (usize, ActorTurn) {
-    if kinds::is_of_protocol(queue) {
-        (1 << 18, ActorTurn::longer_by(25))
+pub fn declared_config(queue: &Queue) -> machine::Config {
+    let settings = if queue.is_listed() {
+        Arguments::read(queue.kind, &queue.arguments.unpack())
     } else {
-        (1_024, ActorTurn::default())
+        // A queue that clients cannot see has no arguments to read its settings from.
+        Arguments {
+            policies: Box::default(),
+            ..queue.settings.clone()
+        }
+    };
+    machine_config(queue, settings)
+}
+
+/// The queue's settings that are now in force, with policies applied.
+pub(crate) fn current_config(queue: &Queue) -> machine::Config {
+    machine_config(queue, queue.settings.clone())
+}
+
+/// The capacity of a queue's mailbox, in messages.
+fn mailbox_capacity(queue: &Queue) -> usize {
+    if kinds::belongs_to_protocol(queue) {
+        PROTOCOL_MAILBOX_CAPACITY
+    } else {
+        MAILBOX_CAPACITY
     }
 }
 
-/// The settings now in force, with policies applied.
-pub(crate) fn config(queue: &Queue) -> machine::Config {
-    machine_config(queue, queue.settings.clone())
+/// How long a queue's actor may handle messages before it yields its thread. A protocol's store or
+/// inbox gets longer, or it would fall behind the connections on its thread.
+fn actor_turn(queue: &Queue) -> ActorTurn {
+    if kinds::belongs_to_protocol(queue) {
+        ActorTurn::longer_by(25)
+    } else {
+        ActorTurn::default()
+    }
 }
 
 fn machine_config(queue: &Queue, settings: Arguments) -> machine::Config {

@@ -1,14 +1,11 @@
 //! The actor around a [`SupervisedReplica`]: its mailbox, timers and clock.
 //!
-//! While the mailbox is empty, short messages bypass it, and their sender's thread handles them
-//! [inline]. So a connection and its queue share a thread, and a follower's append needs none but
-//! the link's and the writer's.
-//!
-//! The replica still gets one message at a time, in order: the bypass only has messages while the
-//! mailbox has none, and whoever takes one from either has locked the replica first.
+//! While the mailbox is empty, short messages [bypass] it, and their sender's thread handles them
+//! [inline]. So a connection and its queue share a thread, and a follower's append needs only the
+//! threads of the peer link and of the log writer. The replica still gets one message at a time, in
+//! order.
 
-use std::collections::VecDeque;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
 use actix::dev::channel;
@@ -22,25 +19,27 @@ use warren_directory::fairness::{ActorTurn, FilterTurn};
 use warren_directory::fatal;
 use warren_directory::mailbox::{Mailbox, MailboxRef, Refused, force_send_to};
 
-use super::replica::QueueReplica;
-use super::supervisor::SupervisedReplica;
+use self::bypass::{ActorMailbox, Bypass, InlineHandler};
+use super::SendMode;
+use super::supervisor::{ActorNext, SupervisedReplica};
 use super::timer::QueueTimer;
+
+mod bypass;
 
 /// The length of a Raft tick.
 const TICK: Duration = Duration::from_millis(100);
-/// The most messages that a thread handles inline for one replica at a time.
-const BYPASS_LEN_MAX: usize = 4;
 /// The longest message that is handled inline. For a longer one, working in parallel pays for the
 /// wake-up.
-const BYPASS_BYTES_MAX: usize = 4 << 10;
-/// Only workers handle a queue with more ready messages inline: one command can affect them all.
-const QUICK_BACKLOG_MAX: u64 = 1 << 16;
+const INLINE_BYTES_MAX: usize = 4 << 10;
+/// The most ready messages that a queue may have for an IO thread to handle its messages inline.
+/// One command can affect all ready messages, and the whole node waits for that thread.
+const IO_THREAD_BACKLOG_MAX: u64 = 1 << 16;
 
-/// Replicas are opened on threads of their own, so many at a time that a deep backlog does not keep
-/// the others waiting.
-static OPENING: Semaphore = Semaphore::const_new(4);
-/// All replicas tick at multiples of [`TICK`] after this. So they share a wake-up, and their
-/// heartbeats a frame.
+/// Limits how many replicas are opened at a time, each on a thread of its own. It allows several,
+/// so that a replica with a deep backlog does not keep the others waiting.
+static OPENING_PERMITS: Semaphore = Semaphore::const_new(4);
+/// All replicas tick at multiples of [`TICK`] after this instant. So they share a wake-up, and
+/// their heartbeats share a frame.
 static FIRST_TICK: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// The actor that runs one replica of a durable queue.
@@ -49,74 +48,45 @@ pub struct QueueActor {
     turn: ActorTurn,
 }
 
-/// What the actor shares with the senders, for whom it is the mailbox.
+/// What the actor shares with its senders, who use it as the replica's [`Mailbox`].
 struct Shared {
-    own: Weak<Self>,
-    address: Addr<QueueActor>,
-    /// `None` before the actor starts, and once it stops.
-    state: Mutex<Option<State>>,
-    bypass: Mutex<Bypass>,
+    weak_self: Weak<Self>,
+    bypass: Bypass<Addr<QueueActor>>,
 }
 
+/// The replica and its timers.
 struct State {
     replica: SupervisedReplica,
-    ticking: Option<SpawnHandle>,
+    /// The timer for the next Raft tick, while the replica needs ticks.
+    tick_timer: Option<SpawnHandle>,
     timer: QueueTimer,
-    /// The actor waits for a [`FilterTurn`], has one, or rests after one.
+    /// Whether the actor waits for a [`FilterTurn`], has one, or rests after one.
     is_filtering: bool,
 }
 
-#[derive(Default)]
-struct Bypass {
-    messages: VecDeque<Inbound>,
-    /// The number of messages in the actor's mailbox.
-    posted: usize,
-    /// Whether that has a [`SetTimers`].
-    has_asked_for_timers: bool,
-}
-
-/// After a message that was handled inline, the replica needs a timer that does not run yet.
+/// Tells the actor that a message that was handled inline has made a new timer necessary.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct SetTimers;
 
 impl QueueActor {
     /// Starts the actor of a replica on `arbiter`, and returns its mailbox.
-    pub fn start(arbiter: &ArbiterHandle, mut replica: SupervisedReplica) -> MailboxRef<Inbound> {
-        let (capacity, turn) = super::allowance(replica.queue());
-        let (sender, receiver) = channel::channel(capacity);
-        let address = Addr::new(sender);
-        let state = Mutex::default();
-        let bypass = Mutex::default();
-        let mailbox = Arc::new_cyclic(|own| Shared {
-            own: own.clone(),
-            address,
-            state,
-            bypass,
+    pub fn start(arbiter: &ArbiterHandle, replica: SupervisedReplica) -> MailboxRef<Inbound> {
+        let turn = super::actor_turn(replica.queue());
+        let (sender, receiver) = channel::channel(super::mailbox_capacity(replica.queue()));
+        let mailbox = Arc::new_cyclic(|weak_self| Shared {
+            weak_self: weak_self.clone(),
+            bypass: Bypass::new(Addr::new(sender)),
         });
+
         let shared = mailbox.clone();
         arbiter.spawn(async move {
-            let is_unopened = replica.is_unopened();
-            let begin = move || {
-                replica
-                    .begin(own_ms())
-                    .unwrap_or_else(|error| fatal::stop_group(&error));
-                replica
+            let Some(replica) = begin_replica(replica).await else {
+                return;
             };
-            let replica = match is_unopened {
-                true => {
-                    let _permit = OPENING.acquire().await;
-                    // It only fails if the node stops.
-                    let Ok(replica) = tokio::task::spawn_blocking(begin).await else {
-                        return;
-                    };
-                    replica
-                }
-                false => begin(),
-            };
-            *lock(&shared.state) = Some(State {
+            *shared.bypass.lock_state() = Some(State {
                 replica,
-                ticking: None,
+                tick_timer: None,
                 timer: QueueTimer::default(),
                 is_filtering: false,
             });
@@ -125,95 +95,138 @@ impl QueueActor {
         mailbox
     }
 
-    /// Calls `act` with the current time. If that returns true, the actor stops. Otherwise it sets
-    /// the timers.
+    /// Locks the state and performs one [step](run_step) that no message has caused.
     fn run(
         &mut self,
         ctx: &mut Context<Self>,
-        act: impl FnOnce(&mut State, u64) -> Result<bool, Error>,
+        step: impl FnOnce(&mut State, u64) -> Result<ActorNext, Error>,
     ) {
-        let mut locked = lock(&self.shared.state);
-        let Some(state) = &mut *locked else { return };
-        let began_ms = own_ms();
-        if act(state, began_ms).unwrap_or_else(|error| fatal::stop_group(&error)) {
-            *locked = None;
-            return ctx.stop();
+        let mut state = self.shared.bypass.lock_state();
+        run_step(&mut state, &mut self.turn, ctx, step);
+    }
+}
+
+/// Opens or wakes a replica. Opening waits for the disk, so it runs on another thread. Returns
+/// `None` if the node stops meanwhile.
+async fn begin_replica(mut replica: SupervisedReplica) -> Option<SupervisedReplica> {
+    let waits_for_disk = replica.is_unopened();
+    let begin = move || {
+        if let Err(error) = replica.begin(own_ms()) {
+            fatal::stop_group(&error);
         }
-        let ended_ms = state.set_timers(ctx);
-        self.turn.handled(ctx, began_ms, ended_ms);
+        replica
+    };
+    if !waits_for_disk {
+        return Some(begin());
+    }
+
+    let _permit = OPENING_PERMITS.acquire().await;
+    tokio::task::spawn_blocking(begin).await.ok()
+}
+
+/// Calls `step` with the state and the current time. Then sets the timers, or stops the actor if
+/// `step` says so. Does nothing if the actor has stopped already.
+fn run_step(
+    locked_state: &mut Option<State>,
+    turn: &mut ActorTurn,
+    ctx: &mut Context<QueueActor>,
+    step: impl FnOnce(&mut State, u64) -> Result<ActorNext, Error>,
+) {
+    let Some(state) = locked_state else {
+        return;
+    };
+    let began_ms = own_ms();
+    match step(state, began_ms) {
+        Ok(ActorNext::Continue) => {
+            let ended_ms = state.set_timers(ctx);
+            turn.handled(ctx, began_ms, ended_ms);
+        }
+        Ok(ActorNext::Stop) => {
+            *locked_state = None;
+            ctx.stop();
+        }
+        Err(error) => fatal::stop_group(&error),
     }
 }
 
 impl State {
-    /// Returns the time.
+    /// Starts the timers that the replica needs, and stops the others. Returns the current time,
+    /// which saves the caller a look at the clock.
     fn set_timers(&mut self, ctx: &mut Context<QueueActor>) -> u64 {
-        self.run_ticks(ctx);
-        self.run_filters(ctx);
+        self.schedule_tick(ctx);
+        self.schedule_filter_turn(ctx);
+
         let now_ms = own_ms();
         match self.replica.next_wake(now_ms) {
-            Some((due, next_check_ms)) => self.timer.arm(ctx, due, next_check_ms, |actor, ctx| {
-                actor.run(ctx, |state, now| {
-                    state.replica.wake(state.timer.fired(now), now)?;
-                    state.replica.fall_dormant(now)
-                });
+            Some(next_wake) => self.timer.arm(ctx, next_wake, |actor, ctx| {
+                actor.run(ctx, Self::on_timer);
             }),
             None => self.timer.stop(ctx),
         }
         now_ms
     }
 
-    fn lacks_filter_turn(&self) -> bool {
-        !self.is_filtering
-            && self
-                .replica
-                .replica()
-                .is_some_and(|replica| replica.awaits_filter_turn())
+    fn on_timer(&mut self, now_ms: u64) -> Result<ActorNext, Error> {
+        let needs_entry = self.timer.on_fired(now_ms);
+        self.replica.wake(needs_entry, now_ms)?;
+        self.replica.fall_dormant(now_ms)
     }
 
-    /// Gets the stream's filters a turn if they wait for one. The mailbox is served meanwhile.
-    fn run_filters(&mut self, ctx: &mut Context<QueueActor>) {
+    /// Whether a stream's filter expressions wait for a turn that the actor has not asked for.
+    fn lacks_filter_turn(&self) -> bool {
+        if self.is_filtering {
+            return false;
+        }
+        let replica = self.replica.replica();
+        replica.is_some_and(|replica| replica.awaits_filter_turn())
+    }
+
+    /// Asks for a turn for a stream's filter expressions, if they wait for one. The actor goes on
+    /// serving its mailbox until the turn comes, and during the rest that follows it.
+    fn schedule_filter_turn(&mut self, ctx: &mut Context<QueueActor>) {
         if !self.lacks_filter_turn() {
             return;
         }
         self.is_filtering = true;
-        let rested = fut::wrap_future(FilterTurn::wait()).then(
-            |turn: FilterTurn, actor: &mut QueueActor, ctx| {
-                fut::wrap_future(turn.take(&mut || {
-                    actor.run(ctx, |state, now| state.replica.filter(now).map(|()| false))
-                }))
-            },
-        );
+
+        let granted = fut::wrap_future(FilterTurn::wait());
+        let rested = granted.then(|turn: FilterTurn, actor: &mut QueueActor, ctx| {
+            let resting = turn.take(&mut || actor.run(ctx, Self::on_filter_turn));
+            fut::wrap_future(resting)
+        });
         ctx.spawn(rested.map(|(), actor: &mut QueueActor, ctx| {
-            if let Some(state) = &mut *lock(&actor.shared.state) {
+            if let Some(state) = &mut *actor.shared.bypass.lock_state() {
                 state.is_filtering = false;
-                state.run_filters(ctx);
+                state.schedule_filter_turn(ctx);
             }
         }));
     }
 
-    /// Runs the Raft ticks only while the replica needs them. The first comes after at least half a
-    /// tick.
-    fn run_ticks(&mut self, ctx: &mut Context<QueueActor>) {
-        match (self.replica.needs_ticks(), self.ticking) {
-            (true, None) => {
-                let since = FIRST_TICK.elapsed();
-                let delay = TICK * ((since + TICK / 2).div_duration_f64(TICK) as u32 + 1) - since;
-                self.ticking = Some(ctx.run_later(delay, |actor, ctx| {
-                    actor.run(ctx, |state, now| {
-                        state.ticking = None;
-                        state.replica.tick(now)?;
-                        state.release_memory_if_idle();
-                        Ok(false)
-                    });
-                }));
+    fn on_filter_turn(&mut self, now_ms: u64) -> Result<ActorNext, Error> {
+        self.replica.run_filters(now_ms)?;
+        Ok(ActorNext::Continue)
+    }
+
+    /// Starts the timer for the next Raft tick if the replica needs ticks, and stops it otherwise.
+    fn schedule_tick(&mut self, ctx: &mut Context<QueueActor>) {
+        if self.replica.needs_ticks() {
+            if self.tick_timer.is_none() {
+                let timer = ctx.run_later(time_until_next_tick(), |actor, ctx| {
+                    actor.run(ctx, Self::on_tick);
+                });
+                self.tick_timer = Some(timer);
             }
-            (false, Some(handle)) => {
-                ctx.cancel_future(handle);
-                self.ticking = None;
-                self.release_memory_if_idle();
-            }
-            _ => {}
+        } else if let Some(timer) = self.tick_timer.take() {
+            ctx.cancel_future(timer);
+            self.release_memory_if_idle();
         }
+    }
+
+    fn on_tick(&mut self, now_ms: u64) -> Result<ActorNext, Error> {
+        self.tick_timer = None;
+        self.replica.tick(now_ms)?;
+        self.release_memory_if_idle();
+        Ok(ActorNext::Continue)
     }
 
     fn release_memory_if_idle(&mut self) {
@@ -222,87 +235,102 @@ impl State {
         }
     }
 
-    /// Whether the replica needs the actor sooner than any timer has it run.
+    /// Whether the replica needs the actor sooner than any of the running timers fires.
     fn lacks_timer(&mut self, now_ms: u64) -> bool {
-        let is_late = |(due, next_check_ms)| self.timer.missed_ms(due, next_check_ms).is_some();
-        self.replica.next_wake(now_ms).is_some_and(is_late)
-            || (self.ticking.is_none() && self.replica.needs_ticks())
-            || self.lacks_filter_turn()
+        if let Some(next_wake) = self.replica.next_wake(now_ms)
+            && self.timer.time_to_arm_ms(next_wake).is_some()
+        {
+            return true;
+        }
+        let lacks_tick = self.tick_timer.is_none() && self.replica.needs_ticks();
+        lacks_tick || self.lacks_filter_turn()
+    }
+}
+
+/// The time until the next tick that all replicas share and that is at least half a tick away.
+fn time_until_next_tick() -> Duration {
+    let elapsed = FIRST_TICK.elapsed();
+    let nearest_tick = (elapsed + TICK / 2).div_duration_f64(TICK) as u32;
+    TICK * (nearest_tick + 1) - elapsed
+}
+
+impl ActorMailbox for Addr<QueueActor> {
+    type Message = Inbound;
+    type State = State;
+    type Lock<T> = parking_lot::Mutex<T>;
+
+    fn offer(&self, message: Inbound) -> Result<(), Refused> {
+        Ok(self.try_send(message)?)
+    }
+
+    fn force_send(&self, message: Inbound) {
+        force_send_to(self, message);
+    }
+
+    fn request_timers(&self) {
+        // The mailbox bound can be ignored: at most one request is outstanding.
+        force_send_to(self, SetTimers);
+    }
+}
+
+impl InlineHandler<Addr<QueueActor>> for Thread {
+    fn may_handle(&self, state: &State) -> bool {
+        if *self == Self::Worker {
+            return true;
+        }
+        state.replica.replica().is_some_and(|replica| {
+            replica.core().is_quick() && replica.machine().backlog() <= IO_THREAD_BACKLOG_MAX
+        })
+    }
+
+    fn handle(&self, state: &mut State, message: Inbound) {
+        if let Err(error) = state.replica.handle(message, own_ms()) {
+            fatal::stop_group(&error);
+        }
+    }
+
+    fn lacks_timer(&self, state: &mut State) -> bool {
+        state.lacks_timer(own_ms())
     }
 }
 
 impl Shared {
-    fn send(&self, message: Inbound, is_forced: bool) -> Result<(), Refused> {
+    /// Sends a message to the replica: inline if it is short and this thread takes a job, and
+    /// otherwise through the actor's mailbox.
+    fn send(&self, message: Inbound, mode: SendMode) -> Result<(), Refused> {
         let is_short = match &message {
-            Inbound::Batch { bytes, .. } => bytes.len() <= BYPASS_BYTES_MAX,
-            Inbound::Raft { bytes, .. } => bytes.len() <= BYPASS_BYTES_MAX && is_routine(bytes),
-            other => matches!(other, Inbound::Group(Event::Persisted(_))),
+            Inbound::Batch { bytes, .. } => bytes.len() <= INLINE_BYTES_MAX,
+            Inbound::Raft { bytes, .. } => bytes.len() <= INLINE_BYTES_MAX && is_routine(bytes),
+            Inbound::Group(Event::Persisted(_)) => true,
+            _ => false,
         };
-        let mut bypass = lock(&self.bypass);
-        let has_room = bypass.posted == 0 && bypass.messages.len() < BYPASS_LEN_MAX;
-        if is_short && has_room && self.own.upgrade().is_some_and(|own| inline::defer(&own)) {
-            bypass.messages.push_back(message);
-            return Ok(());
-        }
-        self.post_bypass(&mut bypass);
-        match is_forced {
-            true => force_send_to(&self.address, message),
-            false => self.address.try_send(message)?,
-        }
-        bypass.posted += 1;
-        Ok(())
+        self.bypass
+            .send(message, mode, || is_short && self.schedule_job())
     }
 
-    /// Leaves the messages of the bypass to the actor. Its mailbox is empty if there are any.
-    fn post_bypass(&self, bypass: &mut Bypass) {
-        bypass.posted += bypass.messages.len();
-        bypass
-            .messages
-            .drain(..)
-            .for_each(|message| force_send_to(&self.address, message));
-    }
-
-    /// Handles the messages of the bypass for as long as this thread may. Returns whether the
-    /// replica lacks a timer then.
-    fn handle_inline(&self, state: &mut State, thread: Thread) -> bool {
-        let is_quick =
-            |it: &QueueReplica| it.core().is_quick() && it.machine().backlog() <= QUICK_BACKLOG_MAX;
-        for _ in 0..BYPASS_LEN_MAX {
-            let may = thread == Thread::Worker || state.replica.replica().is_some_and(is_quick);
-            let Some(message) = lock(&self.bypass).messages.pop_front_if(|_| may) else {
-                break;
-            };
-            state
-                .replica
-                .handle(message, own_ms())
-                .unwrap_or_else(|error| fatal::stop_group(&error));
+    /// Asks this thread to run [`Job::run`] at the end of its turn. Returns whether it will.
+    fn schedule_job(&self) -> bool {
+        match self.weak_self.upgrade() {
+            Some(job) => inline::defer(&job),
+            None => false,
         }
-        state.lacks_timer(own_ms())
     }
 }
 
 impl Job for Shared {
     fn run(self: Arc<Self>, thread: Thread) {
-        let handle = |mut state: MutexGuard<'_, Option<State>>| {
-            Some(self.handle_inline(state.as_mut()?, thread))
-        };
-        let lacks_timer = self.state.try_lock().ok().and_then(handle) == Some(true);
-        let mut bypass = lock(&self.bypass);
-        self.post_bypass(&mut bypass);
-        if lacks_timer && !std::mem::replace(&mut bypass.has_asked_for_timers, true) {
-            force_send_to(&self.address, SetTimers);
-        }
+        self.bypass.run_job(&thread);
     }
 }
 
 impl Mailbox<Inbound> for Shared {
     fn offer(&self, message: Inbound) -> Result<(), Refused> {
-        self.send(message, false)
+        self.send(message, SendMode::Offer)
     }
 
     fn force_send(&self, message: Inbound) {
         // A forced message is never refused.
-        let _ = self.send(message, true);
+        let _ = self.send(message, SendMode::Force);
     }
 }
 
@@ -316,7 +344,8 @@ impl Actor for QueueActor {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Self::Context) {
-        self.run(ctx, |_, _| Ok(false));
+        // The empty step sets the first timers.
+        self.run(ctx, |_, _| Ok(ActorNext::Continue));
     }
 }
 
@@ -324,16 +353,16 @@ impl Handler<Inbound> for QueueActor {
     type Result = ();
 
     fn handle(&mut self, message: Inbound, ctx: &mut Self::Context) {
-        let ends = matches!(message, Inbound::Stop { .. } | Inbound::Retire(_));
-        let shared = self.shared.clone();
-        self.run(ctx, |state, now| {
-            lock(&shared.bypass).posted -= 1;
-            let handled = state.replica.handle(message, now);
-            if ends {
-                Ok(true)
-            } else {
-                handled.map(|()| false)
+        let is_last = matches!(message, Inbound::Stop { .. } | Inbound::Retire(_));
+        let mut state = self.shared.bypass.lock_for_message();
+        run_step(&mut state, &mut self.turn, ctx, |state, now_ms| {
+            let result = state.replica.handle(message, now_ms);
+            if is_last {
+                // The replica is gone, so its error no longer stops the node.
+                return Ok(ActorNext::Stop);
             }
+            result?;
+            Ok(ActorNext::Continue)
         });
     }
 }
@@ -342,11 +371,9 @@ impl Handler<SetTimers> for QueueActor {
     type Result = ();
 
     fn handle(&mut self, _: SetTimers, ctx: &mut Self::Context) {
-        lock(&self.shared.bypass).has_asked_for_timers = false;
-        self.run(ctx, |_, _| Ok(false));
+        let mut state = self.shared.bypass.lock_for_timers();
+        run_step(&mut state, &mut self.turn, ctx, |_, _| {
+            Ok(ActorNext::Continue)
+        });
     }
-}
-
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }

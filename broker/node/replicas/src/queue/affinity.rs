@@ -4,12 +4,13 @@
 
 use warren_cluster::NodeId;
 
-/// When a leader follows its clients.
+/// The conditions under which a queue's leader moves to the node of its clients.
 #[derive(Clone, Copy, Debug)]
 pub struct Affinity {
-    /// For this long, no other node has sent anything.
+    /// How long one node must have been the only one that sends to the queue.
     pub period_ms: u64,
-    /// The fewest batches in that time. A quieter queue is not worth an election.
+    /// The fewest batches that the node must have sent in that period. A quieter queue is not worth
+    /// an election.
     pub batches_min: u64,
 }
 
@@ -22,8 +23,8 @@ impl Default for Affinity {
     }
 }
 
-/// What the latest clients' node has sent, since another one has sent anything or the last period
-/// has ended.
+/// A run of batches from a single node. It ends with a batch from another node, or after
+/// [`Affinity::period_ms`].
 #[derive(Default)]
 pub(super) struct Streak {
     node: NodeId,
@@ -32,23 +33,23 @@ pub(super) struct Streak {
 }
 
 impl Streak {
-    /// Counts a batch or a stream's credit from `node`. Returns whether it ends a period after
-    /// which that node should lead.
+    /// Counts a batch, or a stream reader's credit, from `node`. Returns whether that node should
+    /// lead now, because it alone has kept the queue busy for a whole period.
     pub(super) fn count(&mut self, node: NodeId, affinity: Affinity, now_ms: u64) -> bool {
         self.batches += 1;
-        let is_over = now_ms.abs_diff(self.since_ms) >= affinity.period_ms;
-        if node == self.node && !is_over {
+        let is_same_node = node == self.node;
+        let is_period_over = now_ms.abs_diff(self.since_ms) >= affinity.period_ms;
+        if is_same_node && !is_period_over {
             return false;
         }
-        let ended = std::mem::replace(
-            self,
-            Self {
-                node,
-                since_ms: now_ms,
-                batches: 0,
-            },
-        );
-        node == ended.node && ended.batches >= affinity.batches_min
+
+        let should_lead = is_same_node && self.batches >= affinity.batches_min;
+        *self = Self {
+            node,
+            since_ms: now_ms,
+            batches: 0,
+        };
+        should_lead
     }
 }
 
@@ -64,11 +65,10 @@ mod tests {
                 period_ms: 100,
                 batches_min: 50,
             };
-            Vec::from_iter(
-                (0..250)
-                    .step_by(step_ms)
-                    .filter(|now_ms| streak.count(node_at(*now_ms), affinity, *now_ms)),
-            )
+            (0..250)
+                .step_by(step_ms)
+                .filter(|now_ms| streak.count(node_at(*now_ms), affinity, *now_ms))
+                .collect::<Vec<_>>()
         };
         assert_eq!(moves(1, |_| 2), [100, 200]);
         assert_eq!(moves(3, |_| 2), [0; 0]);

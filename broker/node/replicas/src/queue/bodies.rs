@@ -8,8 +8,10 @@ use warren_proto::machine::BodyName;
 use warren_proto::record::{Part, messages};
 use warren_proto::{GroupId, METADATA_GROUP};
 
-/// The messages in an entry, with the names of the broadcasts: see
-/// [`warren_cluster::log::bodies::FindBodies`].
+/// Calls `found` with the byte range of each message in a log entry. For a broadcast it also passes
+/// the name under which the store keeps a single copy for all queues.
+///
+/// This is the broker's [`FindBodies`](warren_cluster::log::bodies::FindBodies).
 pub fn find_bodies(
     group: GroupId,
     entry: &LogEntry,
@@ -17,15 +19,16 @@ pub fn find_bodies(
 ) {
     let payload = machine_payload(entry).unwrap_or_default();
     let start = entry.data.len() - payload.len();
+
     // In an entry of the metadata, a client's bytes could look like a batch with another session's
-    // broadcast.
+    // broadcast. So the whole payload counts as one body without a name.
     if group == METADATA_GROUP {
-        return found(start..entry.data.len(), None);
+        found(start..entry.data.len(), None);
+        return;
     }
+
     for Part { range, id } in messages(payload) {
-        found(
-            start + range.start..start + range.end,
-            id.map(|id| id.name()),
-        );
+        let name = id.map(|id| id.name());
+        found(start + range.start..start + range.end, name);
     }
 }

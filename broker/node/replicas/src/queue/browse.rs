@@ -8,52 +8,61 @@ use warren_proto::record::MessageTimes;
 
 use super::readers::{StreamLog, end_of_lost};
 
-/// Limits for one part, in messages and in bytes. The message that exceeds the byte limit is still
-/// included.
+/// The most messages in one part.
 const MESSAGES_MAX: usize = 128;
+/// The size limit for one part. The message that exceeds it is still included.
 const BYTES_MAX: usize = 512 << 10;
 
-/// Reads one part of the queue's messages, starting at `from`. Once the part has a message, it ends
-/// before an entry that has to be fetched.
-pub(super) fn listed(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
-    let from = from.start(log.machine().numbers());
-    // Fetches one extra message to find out whether there is a next part.
-    let found = log.machine().list(from, MESSAGES_MAX + 1);
+/// The log entry that was read last.
+struct CachedEntry {
+    index: u64,
+    time_ms: u64,
+    payload: Bytes,
+}
+
+/// Reads one part of a queue's messages, starting at `from`. Once the part has a message, it ends
+/// before an entry that has to be fetched from the disk.
+pub(super) fn read_queue_part(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
+    let first_number = from.start(log.machine().numbers());
+    // One extra message shows whether there is a next part.
+    let listed = log.machine().list(first_number, MESSAGES_MAX + 1);
+
     let mut part = BrowsedPart::default();
     let mut bytes = 0;
-    let mut entry = None;
-    for message in found {
+    let mut cache: Option<CachedEntry> = None;
+    for message in listed {
         let number = message.number;
         let log_ref = message.log_ref;
-        if part.messages.len() == MESSAGES_MAX
-            || bytes >= BYTES_MAX
-            || (bytes > 0 && !log.fetch(log_ref.index))
-        {
+        let index = log_ref.index;
+        if is_full(&part, bytes) || (bytes > 0 && !log.fetch(index)) {
             part.next = Some(number);
             break;
         }
+
         // Messages that were published together share an entry.
-        if entry
-            .as_ref()
-            .is_none_or(|(index, _)| *index != log_ref.index)
-        {
-            entry = log.entry(log_ref.index).map(|read| (log_ref.index, read));
+        if cache.as_ref().is_none_or(|entry| entry.index != index) {
+            cache = log.entry(index).map(|(time_ms, payload)| CachedEntry {
+                index,
+                time_ms,
+                payload,
+            });
         }
-        let Some((_, (time_ms, payload))) = &entry else {
+        let Some(entry) = &cache else {
             continue;
         };
         let start = log_ref.offset as usize;
         let end = start + log_ref.len as usize;
-        if payload.len() < end {
+        if entry.payload.len() < end {
             continue;
         }
-        let payload = message.annotate(payload.slice(start..end));
+
+        let payload = message.annotate(entry.payload.slice(start..end));
         bytes += payload.len();
         part.messages.push(BrowsedMessage {
             number,
             state: message.state,
             deliveries: message.deliveries,
-            time_ms: *time_ms,
+            time_ms: entry.time_ms,
             payload,
             truncated_bytes: 0,
         });
@@ -61,63 +70,69 @@ pub(super) fn listed(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
     part
 }
 
-/// The same for a stream.
-pub(super) fn stream(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
+/// Reads one part of a stream's messages, starting at `from`. Once the part has a message, it ends
+/// before an entry that has to be fetched from the disk.
+pub(super) fn read_stream_part(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
     let mut part = BrowsedPart::default();
     let mut bytes = 0;
-    let from = from.start(log.machine().numbers());
-    let stream = log.stream();
-    let Some((mut index, mut offset)) = stream.entry_before(from) else {
+    let first_wanted = from.start(log.machine().numbers());
+    let Some((mut index, mut offset)) = log.stream().entry_before(first_wanted) else {
         return part;
     };
+
     loop {
-        let entry = log.entry(index).or_else(|| {
-            offset = end_of_lost(log, index, offset)?;
-            Some((0, Bytes::new()))
-        });
-        let Some((time_ms, payload)) = entry else {
-            return part;
+        let (entry_time_ms, entry) = match log.entry(index) {
+            Some(entry) => entry,
+            None => {
+                // A lost entry counts as an empty one, and its offsets are skipped.
+                let Some(end) = end_of_lost(log, index, offset) else {
+                    return part;
+                };
+                offset = end;
+                (0, Bytes::new())
+            }
         };
-        let stream = log.stream();
-        let times = MessageTimes::of(&payload, time_ms);
-        for span in stream.message_spans(index, &payload) {
-            let first = offset;
+
+        let times = MessageTimes::of(&entry, entry_time_ms);
+        for span in log.stream().message_spans(index, &entry) {
+            let span_offset = offset;
             offset += u64::from(span.messages);
-            if offset <= from || span.len == 0 {
+            if offset <= first_wanted || span.len == 0 {
                 continue;
             }
-            for bundle::UnbundledMessage { nth, payload, cost } in bundle::messages(
-                span.payload(&payload),
-                from.saturating_sub(first) as u32,
-                usize::MAX,
-            ) {
-                let number = first + u64::from(nth);
-                if part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX {
+
+            let skipped = first_wanted.saturating_sub(span_offset) as u32;
+            let messages = bundle::messages(span.payload(&entry), skipped, usize::MAX);
+            for (nth, payload, cost) in messages {
+                let number = span_offset + u64::from(nth);
+                if is_full(&part, bytes) {
                     part.next = Some(number);
                     return part;
                 }
                 bytes += payload.len() + cost;
-                let state = MessageState::Ready;
-                let time_ms = times.at(span.start);
                 part.messages.push(BrowsedMessage {
                     number,
-                    state,
+                    state: MessageState::Ready,
                     deliveries: 0,
-                    time_ms,
+                    time_ms: times.at(span.start),
                     payload,
                     truncated_bytes: 0,
                 });
             }
         }
-        match stream.entry_after(index) {
-            Some(next) if bytes > 0 && !log.fetch(next) => {
-                return BrowsedPart {
-                    next: Some(offset),
-                    ..part
-                };
-            }
-            Some(next) => index = next,
-            None => return part,
+
+        let Some(next_index) = log.stream().entry_after(index) else {
+            return part;
+        };
+        if bytes > 0 && !log.fetch(next_index) {
+            part.next = Some(offset);
+            return part;
         }
+        index = next_index;
     }
+}
+
+/// Whether a part whose messages have `bytes` bytes has reached one of its limits.
+fn is_full(part: &BrowsedPart, bytes: usize) -> bool {
+    part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX
 }

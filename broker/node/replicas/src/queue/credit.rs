@@ -1,12 +1,12 @@
 //! A leader's credit to its sessions: one budget for the batches that it has accepted and not
 //! applied yet.
 //!
-//! The sessions that keep the queue busy get equal parts of the budget, and hear of their part with
+//! The sessions that keep the queue busy get equal shares of the budget, and learn their share with
 //! every answer. So the leader accepts all that arrives, and a publisher that is too fast waits at
 //! its own socket.
 //!
-//! A session that hears nothing for a while sends its batches again. The leader ignores a copy
-//! while it has the first.
+//! A session that gets no answer for a while sends its batches again. The leader ignores such a
+//! copy while the original is not applied.
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
@@ -16,14 +16,19 @@ use rustc_hash::FxHashMap;
 use warren_machines::client::BATCH_BYTES_MAX;
 use warren_proto::record::{self, SessionId};
 
-/// Twice what a leader keeps uncommitted: one half is being written, and the other is ready to
-/// follow.
+/// The budget for unapplied batches. It is twice what a leader keeps uncommitted: one half is being
+/// written, and the other is ready to follow.
 pub(super) const BUDGET_BYTES: usize = 16 << 20;
-/// The least credit: one batch can be on its way while another is being written.
+/// A session's least credit: one batch can be on its way while another is being written.
 const CREDIT_BYTES_MIN: usize = 2 * BATCH_BYTES_MAX;
 
-/// A batch's session and the sequence number of its first command.
-pub(super) type BatchId = (SessionId, u64);
+/// Identifies a batch. A batch that is sent again has the same id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct BatchId {
+    pub(super) session: SessionId,
+    /// The sequence number of the batch's first command.
+    pub(super) first_seq: u64,
+}
 
 /// The batches that a leader has accepted and not applied yet.
 #[derive(Default)]
@@ -31,23 +36,40 @@ pub(super) struct Credit {
     sessions: FxHashMap<SessionId, Unapplied>,
     /// The batches that are in the log, each with the index of its entry, in order.
     proposed: VecDeque<(u64, BatchId)>,
-    /// How many sessions have at least a full batch unapplied. The others need no part of the
+    /// How many sessions have at least a full batch unapplied. The others need no share of the
     /// budget.
-    busy: usize,
+    busy_sessions: usize,
+    /// The size of all unapplied batches.
     bytes: usize,
 }
 
+/// The unapplied batches of one session.
 #[derive(Default)]
 struct Unapplied {
-    /// The first sequence number and the size of each batch, ascending.
-    batches: VecDeque<(u64, usize)>,
+    /// Ordered by sequence number.
+    batches: VecDeque<UnappliedBatch>,
+    /// The size of all these batches.
     bytes: usize,
+}
+
+struct UnappliedBatch {
+    first_seq: u64,
+    bytes: usize,
+}
+
+impl Unapplied {
+    /// The position of the batch that starts at `first_seq`, or else the position to insert it at.
+    fn search(&self, first_seq: u64) -> Result<usize, usize> {
+        self.batches
+            .binary_search_by_key(&first_seq, |batch| batch.first_seq)
+    }
 }
 
 impl Credit {
     /// How many bytes each session may have unapplied.
     pub(super) fn per_session(&self) -> u32 {
-        (BUDGET_BYTES / self.busy.max(1)).max(CREDIT_BYTES_MIN) as u32
+        let share = BUDGET_BYTES / self.busy_sessions.max(1);
+        share.max(CREDIT_BYTES_MIN) as u32
     }
 
     /// The size of the unapplied batches.
@@ -55,42 +77,55 @@ impl Credit {
         self.bytes
     }
 
-    /// Records a batch that has arrived. Returns false if it is a copy of one that is not applied
-    /// yet. A copy of an applied batch is accepted: its answer may have been lost, and only
-    /// applying the copy repeats that. `last_seq` is
-    /// [`QueueMachine::last_seq`](warren_machines::base::Base::last_seq).
+    /// Records a batch that has arrived, and returns whether to propose it. `last_seq` returns the
+    /// sequence number of a session's last applied command.
+    ///
+    /// Only a copy of a batch that is not applied yet is refused. A copy of an applied batch is
+    /// accepted: its answer may have been lost, and only applying the copy repeats that answer.
     pub(super) fn accept(&mut self, batch: &[u8], last_seq: impl FnOnce(SessionId) -> u64) -> bool {
-        let Some(id) = id_of(batch) else { return true };
-        self.change(id, |unapplied, found| {
-            let Err(at) = found else { return false };
-            if at < unapplied.batches.len() && id.1 > last_seq(id.0) {
-                // This batch fills a gap. The machine ignores the later batches that reach it
-                // first, so their copies are needed.
-                unapplied.bytes -= unapplied
-                    .batches
-                    .drain(at..)
-                    .map(|(_, len)| len)
-                    .sum::<usize>();
+        let Some(BatchId { session, first_seq }) = batch_id(batch) else {
+            return true;
+        };
+        self.update_session(session, |unapplied| {
+            let Err(position) = unapplied.search(first_seq) else {
+                return false;
+            };
+
+            let fills_gap = position < unapplied.batches.len() && first_seq > last_seq(session);
+            if fills_gap {
+                // The machine ignores the later batches that reach it before this one, so their
+                // copies are needed.
+                for later in unapplied.batches.drain(position..) {
+                    unapplied.bytes -= later.bytes;
+                }
             }
-            unapplied.batches.insert(at, (id.1, batch.len()));
-            unapplied.bytes += batch.len();
+
+            let bytes = batch.len();
+            let accepted = UnappliedBatch { first_seq, bytes };
+            unapplied.batches.insert(position, accepted);
+            unapplied.bytes += bytes;
             true
         })
     }
 
-    /// Records that the batches were proposed as the entry at `index`.
-    pub(super) fn proposed(&mut self, entry: &[Bytes], index: u64) {
+    /// Records that `batches` were proposed as the entry at `index`.
+    pub(super) fn record_proposed(&mut self, batches: &[Bytes], index: u64) {
         assert!(
             self.proposed.back().is_none_or(|(last, _)| *last <= index),
             "a leader's entries ascend"
         );
-        let ids = entry.iter().filter_map(|batch| id_of(batch));
-        self.proposed.extend(ids.map(|id| (index, id)));
+        for batch in batches {
+            if let Some(id) = batch_id(batch) {
+                self.proposed.push_back((index, id));
+            }
+        }
     }
 
-    /// Records that the entries up to `index` are applied.
-    pub(super) fn applied(&mut self, index: u64) {
-        while let Some(&(_, id)) = self.proposed.front().filter(|(of, _)| *of <= index) {
+    /// Records that the entries up to `applied_index` are applied, which frees their credit.
+    pub(super) fn record_applied(&mut self, applied_index: u64) {
+        while let Some(&(index, id)) = self.proposed.front()
+            && index <= applied_index
+        {
             self.proposed.pop_front();
             self.remove(id);
         }
@@ -98,9 +133,12 @@ impl Credit {
 
     /// Removes a batch that is applied, or never will be.
     pub(super) fn remove(&mut self, id: BatchId) {
-        self.change(id, |unapplied, found| {
-            let removed = found.ok().and_then(|at| unapplied.batches.remove(at));
-            unapplied.bytes -= removed.map_or(0, |(_, len)| len);
+        self.update_session(id.session, |unapplied| {
+            if let Ok(position) = unapplied.search(id.first_seq)
+                && let Some(removed) = unapplied.batches.remove(position)
+            {
+                unapplied.bytes -= removed.bytes;
+            }
         });
     }
 
@@ -110,30 +148,31 @@ impl Credit {
         self.proposed.shrink_to_fit();
     }
 
-    /// Calls `change` with a session's batches and the place of this batch among them, and updates
-    /// the totals.
-    fn change<T>(
+    /// Lets `update` change a session's unapplied batches, and then brings the totals up to date.
+    fn update_session<T>(
         &mut self,
-        id: BatchId,
-        change: impl FnOnce(&mut Unapplied, Result<usize, usize>) -> T,
+        session: SessionId,
+        update: impl FnOnce(&mut Unapplied) -> T,
     ) -> T {
-        let (session, first_seq) = id;
         let mut entry = match self.sessions.entry(session) {
             Entry::Occupied(entry) => entry,
             Entry::Vacant(entry) => entry.insert_entry(Unapplied::default()),
         };
         let unapplied = entry.get_mut();
-        let before = unapplied.bytes;
-        let found = unapplied
-            .batches
-            .binary_search_by_key(&first_seq, |(seq, _)| *seq);
-        let result = change(unapplied, found);
-        let after = unapplied.bytes;
-        self.bytes = self.bytes + after - before;
-        self.busy = self.busy + usize::from(after >= BATCH_BYTES_MAX)
-            - usize::from(before >= BATCH_BYTES_MAX);
+        let bytes_before = unapplied.bytes;
+        let result = update(unapplied);
+        let bytes_after = unapplied.bytes;
+
+        self.bytes = self.bytes + bytes_after - bytes_before;
+        if bytes_after >= BATCH_BYTES_MAX {
+            self.busy_sessions += 1;
+        }
+        if bytes_before >= BATCH_BYTES_MAX {
+            self.busy_sessions -= 1;
+        }
+
         if unapplied.batches.is_empty() {
-            assert_eq!(after, 0, "a session without batches uses no credit");
+            assert_eq!(bytes_after, 0, "a session without batches uses no credit");
             entry.remove();
         }
         result
@@ -141,9 +180,15 @@ impl Credit {
 }
 
 /// The id of the first batch in `bytes`. `None` if it is malformed or belongs to no session.
-pub(super) fn id_of(bytes: &[u8]) -> Option<BatchId> {
+pub(super) fn batch_id(bytes: &[u8]) -> Option<BatchId> {
     let batch = record::batches(bytes).next()?.ok()?;
-    (batch.session != SessionId::SYSTEM).then_some((batch.session, batch.first_seq))
+    if batch.session == SessionId::SYSTEM {
+        return None;
+    }
+    Some(BatchId {
+        session: batch.session,
+        first_seq: batch.first_seq,
+    })
 }
 
 #[cfg(test)]
@@ -177,14 +222,18 @@ mod tests {
                 .all(|batch| credit.accept(batch, |_| 0))
         );
         assert_eq!(credit.per_session(), 1 << 20);
-        credit.proposed(&busy[..8], 1);
-        credit.proposed(&busy[8..], 2);
-        credit.proposed(&quiet, 2);
-        credit.applied(1);
+        credit.record_proposed(&busy[..8], 1);
+        credit.record_proposed(&busy[8..], 2);
+        credit.record_proposed(&quiet, 2);
+        credit.record_applied(1);
         assert_eq!(credit.per_session(), 2 << 20);
-        credit.applied(2);
+        credit.record_applied(2);
         assert_eq!(
-            (credit.used_bytes(), credit.busy, credit.sessions.len()),
+            (
+                credit.used_bytes(),
+                credit.busy_sessions,
+                credit.sessions.len()
+            ),
             (0, 0, 0)
         );
     }
@@ -194,10 +243,10 @@ mod tests {
         let mut credit = Credit::default();
         let first = batch(1, 1, 10);
         assert!(credit.accept(&first, |_| 0) && !credit.accept(&first, |_| 0));
-        credit.proposed(std::slice::from_ref(&first), 7);
-        credit.applied(6);
+        credit.record_proposed(std::slice::from_ref(&first), 7);
+        credit.record_applied(6);
         assert!(!credit.accept(&first, |_| 0));
-        credit.applied(7);
+        credit.record_applied(7);
         assert!(credit.accept(&first, |_| 0));
     }
 

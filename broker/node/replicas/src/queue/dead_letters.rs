@@ -7,14 +7,14 @@
 //! ```
 //!
 //! No time-out and no bound ends a dead letter. One that is refused or has no route is tried again
-//! with the strategy at-least-once, and otherwise leaves the queue with that reason.
+//! if the queue's strategy is at-least-once, and otherwise leaves the queue with that reason.
 //!
-//! Messages of a delayed exchange take the same path when their delay has passed: they are dead
-//! letters of the hidden queue that held them, without a death, and are tried again if they are
-//! refused.
+//! Messages of a delayed exchange take the same path when their delay has passed. They are dead
+//! letters of the hidden queue that held them, but get no `x-death` entry, and are tried again if
+//! they are refused.
 //!
-//! So do the messages that a protocol's store sends on, through the exchange that they were
-//! published to.
+//! The messages that a protocol's store sends on take this path too, through the exchange that they
+//! were published to.
 //!
 //! The target queues see an ordinary session. It ends when this replica stops leading. The next
 //! leader sends all dead letters again that are still in the state machine; the targets detect
@@ -30,31 +30,32 @@ use warren_directory::mailbox::{Mailbox, MailboxRef, Refused};
 use warren_machines::base::{LogRef, MessageMachine};
 use warren_machines::client::{ChannelId, NackCause, QueueNotice};
 use warren_machines::metadata::arguments::DeadLetterStrategy;
-use warren_machines::metadata::{Catalog, Purpose, Queue, ReadLease, View};
+use warren_machines::metadata::{Catalog, Lease, Purpose, Queue, View};
 use warren_model::exchange::TURN_STEPS_MAX;
 use warren_proto::record::{BatchWriter, Command, Exit, NumberRange, Origin, SessionId};
-use warren_session::session::{CrashImpact, Leaders, OutputBacklog, Queues};
+use warren_session::session::{Leaders, OutputBacklog, Queues};
 
-use self::lanes::{Answer, Lanes};
+use self::lanes::{Answer, Lanes, LetterCopy};
 pub use self::outgoing::Revived;
-use self::routed::{NoTarget, Routed};
+use self::routed::{Routed, Unrouted};
 use self::warnings::Warnings;
+use super::schedule::earliest;
 
 mod lanes;
 mod outgoing;
 mod routed;
 mod warnings;
 
-/// One call of [`DeadLetterPublisher::work`] routes this many dead letters, and sends as many that
-/// have waited in lanes.
-const TURN_MAX: usize = 512;
+/// One call of [`DeadLetterPublisher::work`] routes at most this many dead letters, and sends at
+/// most as many that have waited in lanes.
+const LETTERS_PER_PASS: usize = 512;
 /// The average limit for the cost of a queue's dead letters, in routing steps, which are only an
-/// estimate. A limit for each turn is not enough: other actors of the thread would wait for such a
-/// turn before each message.
+/// estimate. A limit for each pass is not enough: other actors of the thread would wait for such a
+/// pass before each message.
 const STEPS_PER_MS: u32 = 10_000;
 /// The shortest time until dead letters that have found no target are routed again.
 const REROUTE_MS: u64 = 1_000;
-/// For every so many of these dead letters, that time is a millisecond longer.
+/// [`REROUTE_MS`] is prolonged by a millisecond for each this many dead letters without a target.
 const REROUTED_PER_MS: u64 = 10;
 /// How often to check for lost batches while targets have not answered.
 const TICK_MS: u64 = 300;
@@ -69,6 +70,7 @@ const CHANNEL: ChannelId = ChannelId {
 
 /// Read access to the queue's state machine and messages.
 pub(super) trait MessageSource {
+    /// The queue's state machine.
     fn machine(&self) -> &dyn MessageMachine;
 
     /// The latest forced recovery that the machine has been through. The metadata may be ahead of
@@ -77,7 +79,7 @@ pub(super) trait MessageSource {
         0
     }
 
-    /// Reads a publish payload.
+    /// Reads a message's publish payload. `None` if it is lost or cannot be read.
     fn read(&mut self, at: LogRef) -> Option<Bytes>;
 
     /// Whether the message can be read without waiting for a disk. If not, it is fetched, and the
@@ -100,16 +102,16 @@ pub(super) struct DeadLetterPublisher {
 /// replica stops leading.
 struct PublisherSession {
     id: SessionId,
+    /// The session's side of each target queue.
     clients: Queues,
+    /// Finds the leaders of the target queues, and sends to them.
     leaders: Leaders,
     lanes: Lanes,
     /// The dead letters from this number on were never routed.
     next_id: u64,
-    /// On a node that lags: dead letters below this number are routed once the view has
-    /// [reached](View::reached) that index.
-    required: (u64, u64),
+    metadata_barrier: MetadataBarrier,
     /// A dead letter whose copies have used up the memory before all its targets had one.
-    current: Option<Routed>,
+    partly_sent: Option<Routed>,
     stranded: Option<Stranded>,
     /// Backlogs and new dead letters take turns to go first, or slow targets would take all the
     /// memory that comes free.
@@ -125,32 +127,49 @@ struct PublisherSession {
     is_lost: bool,
 }
 
+/// Keeps a node whose metadata lag from routing dead letters with outdated bindings.
+#[derive(Clone, Copy, Default)]
+struct MetadataBarrier {
+    /// The barrier covers the dead letters below this number. Later ones may need a new barrier.
+    end_id: u64,
+    /// Routing waits until the node's view has [reached](View::reached) this index.
+    index: u64,
+}
+
 /// The dead letters that are kept although they have found no target.
 struct Stranded {
     ids: RangeSet<u64>,
+    /// How many have found no target since `since_ms`.
     count: u64,
-    /// The routing version that has failed them. `None`: they may succeed with the same one.
-    version: Option<u64>,
+    /// The version of the bindings with which they have found no target. `None` if routing them
+    /// again may succeed with the same version.
+    routing_version: Option<u64>,
+    /// When the wait for the next attempt began.
     since_ms: u64,
 }
 
+/// What the remaining dead letters wait for. Of two reasons, the later variant counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Wait {
     /// The disk, a repair of the log, or the metadata.
     Input,
-    /// The next turn.
-    Turn,
+    /// The next call of [`DeadLetterPublisher::work`], because this one has reached its limits.
+    NextPass,
     /// The memory that unanswered copies take.
     Memory,
 }
 
-/// What one call of [`DeadLetterPublisher::work`] works with.
-struct Turn<'a> {
+/// The inputs of one call of [`DeadLetterPublisher::work`].
+struct Pass<'a> {
     queue: &'a Queue,
     source: &'a mut dyn MessageSource,
-    /// [`View::required`], and what the catalog has reached.
-    progress: (u64, u64),
-    has_lease: bool,
+    /// The index of the metadata that this node has to reach before it routes: [`View::required`].
+    required_index: u64,
+    /// The index of the metadata that this node has reached.
+    reached_index: u64,
+    /// Whether this node may route by its copy of the metadata.
+    has_read_lease: bool,
+    /// Whether the dead letters would be lost unless they are routed now, by whatever bindings.
     is_last_chance: bool,
     catalog: Arc<Catalog>,
     warnings: &'a mut Warnings,
@@ -158,7 +177,7 @@ struct Turn<'a> {
 }
 
 /// Passes a session's events to its queue with the session's number. Each session counts its
-/// commands from 1, so a late confirm for an earlier one would otherwise confirm other dead
+/// commands from 1, so a late confirm for an earlier session would otherwise confirm other dead
 /// letters.
 #[derive(Debug)]
 struct SessionMailbox {
@@ -198,6 +217,8 @@ impl DeadLetterPublisher {
         }
     }
 
+    /// Warns if the queue asks for at-least-once dead-lettering, but its other settings rule that
+    /// out.
     pub(super) fn warn_if_at_most_once(&self) {
         let settings = &self.queue.settings;
         if settings.dead_letter_strategy == DeadLetterStrategy::AtLeastOnce
@@ -211,96 +232,111 @@ impl DeadLetterPublisher {
         }
     }
 
-    /// Sends dead letters, within the limits. Returns the commands that remove those that are done
-    /// from the state machine.
+    /// Sends dead letters, within the limits of one pass. Returns the commands that remove the
+    /// finished ones from the state machine.
     pub(super) fn work(&mut self, source: &mut impl MessageSource, now_ms: u64) -> Option<Bytes> {
         self.warnings
             .watch_delivery_limit(&self.queue, source.machine(), now_ms);
         if self.session.is_none() && source.machine().base().has_dead_letters() {
-            let queue = self.directory.mailbox(self.queue.group)?;
-            let id = self
-                .directory
-                .open_session_with(|session| Arc::new(SessionMailbox { session, queue }));
-            self.session = Some(Box::new(PublisherSession {
-                id,
-                clients: Queues::new(id),
-                leaders: Leaders::new(Arc::clone(&self.directory), self.view.clone(), id),
-                lanes: Lanes::new(self.directory.bounds()),
-                next_id: 0,
-                required: (0, 0),
-                current: None,
-                stranded: None,
-                are_backlogs_first: false,
-                waits_for: None,
-                steps: 0,
-                steps_ms: now_ms,
-                is_lost: false,
-            }));
+            self.session = self.open_session(now_ms);
         }
         let session = self.session.as_mut()?;
-        let has_lease = self.view.lease().is_held();
-        let progress = (self.view.required(), self.view.reached());
+
+        let has_read_lease = self.view.lease().is_held();
+        let required_index = self.view.required();
+        let reached_index = self.view.reached();
         // Outdated bindings are better than none for dead letters that would end with their node.
         let is_last_chance = self.queue.is_transient()
             && self.directory.is_stopping()
-            && self.view.lease().lost_for_ms() >= ReadLease::LENGTH_MS_MAX;
-        let queue = &*self.queue;
-        let catalog = self.view.catalog();
-        let warnings = &mut self.warnings;
-        session.work(&mut Turn {
-            queue,
+            && self.view.lease().lost_for_ms() >= Lease::LENGTH_MS_MAX;
+        session.work(&mut Pass {
+            queue: &self.queue,
             source,
-            progress,
-            has_lease,
+            required_index,
+            reached_index,
+            has_read_lease,
             is_last_chance,
-            catalog,
-            warnings,
+            catalog: self.view.catalog(),
+            warnings: &mut self.warnings,
             now_ms,
         });
-        let mut done =
-            Some(std::mem::take(&mut session.lanes.done)).filter(|done| !done.is_empty())?;
-        done.sort_unstable();
-        let mut batch = BatchWriter::new(SessionId::SYSTEM, 0);
-        for same in done.chunk_by(|one, other| one.0 == other.0) {
-            let exit = same[0].0;
-            let mut ranges = Vec::new();
-            same.iter()
-                .for_each(|(_, id)| NumberRange::push(&mut ranges, *id));
-            batch.push(&Command::RemoveDeadLetters(exit, ranges));
-            self.warnings.gone(&self.queue, exit, now_ms);
+
+        let finished = std::mem::take(&mut session.lanes.finished);
+        if finished.is_empty() {
+            return None;
         }
-        Some(batch.finish())
+        Some(self.removal_commands(finished, now_ms))
     }
 
-    /// Handles an event for the session with this number: from a target's leader or from the
-    /// directory.
+    /// Opens a session for the dead letters. `None` if the queue has no mailbox for its answers.
+    fn open_session(&self, now_ms: u64) -> Option<Box<PublisherSession>> {
+        let queue = self.directory.mailbox(self.queue.group)?;
+        let id = self
+            .directory
+            .open_session_with(|session| Arc::new(SessionMailbox { session, queue }));
+        Some(Box::new(PublisherSession {
+            id,
+            clients: Queues::new(id),
+            leaders: Leaders::new(Arc::clone(&self.directory), self.view.clone(), id),
+            lanes: Lanes::new(self.directory.bounds()),
+            next_id: 0,
+            metadata_barrier: MetadataBarrier::default(),
+            partly_sent: None,
+            stranded: None,
+            are_backlogs_first: false,
+            waits_for: None,
+            steps: 0,
+            steps_ms: now_ms,
+            is_lost: false,
+        }))
+    }
+
+    /// Builds a batch that removes the `finished` dead letters, with one command for each reason.
+    /// Warns of the reasons that drop messages.
+    fn removal_commands(&mut self, mut finished: Vec<(Exit, u64)>, now_ms: u64) -> Bytes {
+        finished.sort_unstable();
+        let mut batch = BatchWriter::new(SessionId::SYSTEM, 0);
+        for letters in finished.chunk_by(|(one_exit, _), (other_exit, _)| one_exit == other_exit) {
+            let (exit, _) = letters[0];
+            let mut ranges = Vec::new();
+            for &(_, id) in letters {
+                NumberRange::push(&mut ranges, id);
+            }
+            batch.push(&Command::RemoveDeadLetters(exit, ranges));
+            self.warnings.warn_if_dropped(&self.queue, exit, now_ms);
+        }
+        batch.finish()
+    }
+
+    /// Handles an event for the session with this number, from a target's leader or from the
+    /// directory. Ignores events for earlier sessions.
     pub(super) fn on_event(&mut self, number: u64, event: SessionEvent, now_ms: u64) {
-        let Some(session) = self
-            .session
-            .as_mut()
-            .filter(|session| session.id.id == number)
-        else {
+        let Some(session) = &mut self.session else {
             return;
         };
+        if session.id.id != number {
+            return;
+        }
+
         let mut notices = Vec::new();
         match event {
             SessionEvent::Events(events) => {
-                if let Some(client) = session.clients.existing_client(events.group) {
+                if let Some(client) = session.clients.known(events.group) {
                     client.apply(&events, now_ms, &mut notices);
                     client.finish(&events, now_ms, &mut notices);
                 }
                 session.on_notices(events.group, notices, now_ms);
             }
             SessionEvent::Leader { group, leader } => {
-                session.leaders.set_leader(group, leader);
-                if let Some(client) = session.clients.existing_client(group) {
+                session.leaders.moved(group, leader);
+                if let Some(client) = session.clients.known(group) {
                     client.rewind(now_ms);
                 }
             }
-            SessionEvent::QueueGone { group } => session.target_deleted(group, now_ms),
+            SessionEvent::QueueGone { group } => session.on_target_deleted(group, now_ms),
             SessionEvent::QueueCrashed { group } => {
-                let impact = session.clients.on_crashed(group, &mut notices);
-                if impact == CrashImpact::SessionMustEnd {
+                let ends_session = session.clients.crashed(group, &mut notices);
+                if ends_session {
                     session.is_lost = true;
                 }
                 session.on_notices(group, notices, now_ms);
@@ -309,19 +345,24 @@ impl DeadLetterPublisher {
             // vhosts.
             SessionEvent::Deleted(_) => {}
             // The cluster has marked this node as down and ended its sessions.
-            SessionEvent::Close { .. } | SessionEvent::Shutdown => session.is_lost = true,
+            SessionEvent::Close { .. } => session.is_lost = true,
             // Only sessions with channels get direct replies, or subscribe to an inbox.
             SessionEvent::Reply(_)
             | SessionEvent::ReplyQueueStatus { .. }
             | SessionEvent::Round(..) => {}
         }
+
         if session.is_lost {
-            tracing::warn!(queue = %self.queue.name, "a target has crashed, or marked this node down: dead letters are sent again");
+            tracing::warn!(
+                queue = %self.queue.name,
+                "a target has crashed, or marked this node down: dead letters are sent again"
+            );
             self.stop();
         }
     }
 
-    /// Does what has waited for time to pass. [`DeadLetterPublisher::work`] must follow.
+    /// Handles the timeouts and the pauses that are over. [`DeadLetterPublisher::work`] must
+    /// follow.
     pub(super) fn tick(&mut self, now_ms: u64) {
         let Some(session) = &mut self.session else {
             return;
@@ -329,59 +370,33 @@ impl DeadLetterPublisher {
         session.leaders.on_tick(now_ms);
         session.clients.tick(now_ms, u64::MAX, &mut Vec::new());
         if session.waits_for == Some(Wait::Memory) {
-            for group in session.lanes.take_silent(now_ms) {
-                let mut notices = Vec::new();
-                session
-                    .clients
-                    .client(group)
-                    .discard_publishes(now_ms, &mut notices);
-                session.on_notices(group, notices, now_ms);
-            }
+            session.give_up_overdue_copies(now_ms);
         }
-        session
-            .lanes
-            .resume(|group| session.clients.has_applied_all(group), now_ms);
-        if let Some(stranded) = session
-            .stranded
-            .take_if(|stranded| stranded.due_ms() <= now_ms)
-        {
-            match stranded.version == Some(self.view.routing_version()) {
-                true => {
-                    session.stranded = Some(Stranded {
-                        since_ms: now_ms,
-                        count: 0,
-                        ..stranded
-                    })
-                }
-                false => session.lanes.unrouted.extend(stranded.ids),
-            }
-        }
+        let has_answered_all = |group| session.clients.has_applied_all(group);
+        session.lanes.resume(has_answered_all, now_ms);
+        session.retry_stranded(&self.view, now_ms);
     }
 
     /// When to call [`DeadLetterPublisher::tick`] next.
     pub(super) fn next_tick_ms(&self, machine: &dyn MessageMachine, now_ms: u64) -> Option<u64> {
         // Messages may have died since the last call of `work`, or the queue may have had to put
         // that call off.
-        let unseen = |first| {
-            machine
-                .base()
-                .dead_letters(first)
-                .next()
-                .map(|_| now_ms + TICK_MS)
-        };
+        let next_id = self.session.as_ref().map_or(0, |session| session.next_id);
+        let has_new_letters = machine.base().dead_letters(next_id).next().is_some();
         let Some(session) = &self.session else {
-            return unseen(0);
+            return has_new_letters.then_some(now_ms + TICK_MS);
         };
-        let times = [
-            unseen(session.next_id),
+
+        let needs_tick =
+            has_new_letters || session.clients.needs_tick() || session.waits_for.is_some();
+        let needs_next_pass = session.waits_for == Some(Wait::NextPass);
+        earliest([
+            needs_tick.then_some(now_ms + TICK_MS),
             session.clients.has_unsent().then_some(now_ms + RESEND_MS),
-            (session.clients.needs_tick() || session.waits_for.is_some())
-                .then_some(now_ms + TICK_MS),
-            (session.waits_for == Some(Wait::Turn)).then(|| session.resume_ms().max(now_ms)),
+            needs_next_pass.then(|| session.next_pass_ms().max(now_ms)),
             session.lanes.next_resume_ms(),
-            session.stranded.as_ref().map(Stranded::due_ms),
-        ];
-        times.into_iter().flatten().min()
+            session.stranded.as_ref().map(Stranded::retry_ms),
+        ])
     }
 
     /// Ends the session, because this replica stops leading.
@@ -397,260 +412,285 @@ impl DeadLetterPublisher {
 }
 
 impl Stranded {
-    fn due_ms(&self) -> u64 {
+    /// When to try to route these dead letters again.
+    fn retry_ms(&self) -> u64 {
         self.since_ms + REROUTE_MS + self.count / REROUTED_PER_MS
     }
 }
 
 impl PublisherSession {
-    fn work(&mut self, turn: &mut Turn<'_>) {
-        let passed_ms = u32::try_from(turn.now_ms.abs_diff(self.steps_ms)).unwrap_or(u32::MAX);
-        self.steps = self
-            .steps
-            .saturating_sub(passed_ms.saturating_mul(STEPS_PER_MS));
-        self.steps_ms = turn.now_ms;
-        self.are_backlogs_first = !self.are_backlogs_first || self.current.is_some();
-        self.waits_for = match self.are_backlogs_first {
-            true => self
-                .send_backlogs(turn)
-                .err()
-                .max(self.route_new(turn).err()),
-            false => self
-                .route_new(turn)
-                .err()
-                .max(self.send_backlogs(turn).err()),
-        };
-        if !self.lanes.has_room() && self.lanes.next(0).is_some() {
+    /// Routes new dead letters and sends waiting ones, as far as the limits of one pass allow.
+    fn work(&mut self, pass: &mut Pass<'_>) {
+        let elapsed_ms = u32::try_from(pass.now_ms.abs_diff(self.steps_ms)).unwrap_or(u32::MAX);
+        let drained_steps = elapsed_ms.saturating_mul(STEPS_PER_MS);
+        self.steps = self.steps.saturating_sub(drained_steps);
+        self.steps_ms = pass.now_ms;
+
+        // A partly sent dead letter is in the backlogs, and is finished before another is begun.
+        self.are_backlogs_first = !self.are_backlogs_first || self.partly_sent.is_some();
+        let (backlog_result, routing_result);
+        if self.are_backlogs_first {
+            backlog_result = self.send_backlogs(pass);
+            routing_result = self.route_new(pass);
+        } else {
+            routing_result = self.route_new(pass);
+            backlog_result = self.send_backlogs(pass);
+        }
+        self.waits_for = Option::max(backlog_result.err(), routing_result.err());
+        if !self.lanes.has_room() && self.lanes.next_copy().is_some() {
             self.waits_for = Some(Wait::Memory);
         }
+
         self.clients
-            .flush(OutputBacklog::NONE, turn.now_ms, &mut self.leaders);
-        for group in self.leaders.end_turn() {
-            self.target_deleted(group, turn.now_ms);
-            self.waits_for = Some(Wait::Turn);
+            .flush(OutputBacklog::NONE, pass.now_ms, &mut self.leaders);
+        let deleted_targets = self.leaders.end_turn();
+        for group in deleted_targets {
+            self.on_target_deleted(group, pass.now_ms);
+            self.waits_for = Some(Wait::NextPass);
         }
     }
 
-    /// Sends the dead letters that have waited in lanes, the oldest first.
-    fn send_backlogs(&mut self, turn: &mut Turn<'_>) -> Result<(), Wait> {
-        for _ in 0..TURN_MAX {
-            let Some(copy @ (id, _)) = self.lanes.next(0) else {
+    /// Sends the dead letters that have waited in lanes, the oldest first. If it has to stop, the
+    /// error says what the others wait for.
+    fn send_backlogs(&mut self, pass: &mut Pass<'_>) -> Result<(), Wait> {
+        for _ in 0..LETTERS_PER_PASS {
+            let Some(copy) = self.lanes.next_copy() else {
                 return Ok(());
             };
-            match self.prepare(id, turn)? {
-                Some(routed) => self.send_copies(routed, turn),
+            match self.read_and_route(copy.id, pass)? {
+                Some(routed) => self.send_copies(routed, pass),
                 None => self.lanes.withdraw(copy),
             }
         }
-        Err(Wait::Turn)
+        Err(Wait::NextPass)
     }
 
-    /// Puts dead letters into their lanes, and sends the copies that need not wait there.
-    fn route_new(&mut self, turn: &mut Turn<'_>) -> Result<(), Wait> {
-        for _ in 0..TURN_MAX {
-            let new = turn
-                .source
-                .machine()
-                .base()
-                .dead_letters(self.next_id)
-                .next()
-                .map(|(id, _)| id);
-            let Some(id) = new.or_else(|| Some(self.lanes.unrouted.first()?.start)) else {
+    /// Puts dead letters into the lanes of their targets, and sends the copies that need not wait
+    /// there. New dead letters go first, then those that have to be routed again. If it has to
+    /// stop, the error says what the others wait for.
+    fn route_new(&mut self, pass: &mut Pass<'_>) -> Result<(), Wait> {
+        for _ in 0..LETTERS_PER_PASS {
+            let base = pass.source.machine().base();
+            let new_id = base.dead_letters(self.next_id).next().map(|(id, _)| id);
+            let retried_id = self.lanes.to_reroute.first().map(|ids| ids.start);
+            let Some(id) = new_id.or(retried_id) else {
                 return Ok(());
             };
-            let (required, reached) = turn.progress;
-            if id >= self.required.0 && reached < required {
-                let last = turn
-                    .source
-                    .machine()
-                    .base()
-                    .dead_letters(id)
-                    .next_back()
-                    .map_or(id, |(last, _)| last);
-                self.required = (last + 1, required);
+
+            self.wait_for_metadata(id, pass)?;
+            let routed = self.read_and_route(id, pass)?;
+            if new_id.is_some() {
+                self.next_id = id + 1;
+            } else {
+                self.lanes.to_reroute.remove(id..id + 1);
             }
-            if (reached < self.required.1 || !turn.has_lease) && !turn.is_last_chance {
-                return Err(Wait::Input);
-            }
-            let routed = self.prepare(id, turn)?;
-            match new {
-                Some(_) => self.next_id = id + 1,
-                None => self.lanes.unrouted.remove(id..id + 1),
-            }
+
             let Some(routed) = routed else {
-                self.lanes.done.push((Exit::Lost, id));
+                self.lanes.finished.push((Exit::Lost, id));
                 continue;
             };
             match &routed.targets {
                 Ok(targets) => {
                     self.lanes.add(id, targets, routed.is_at_least_once);
-                    self.send_copies(routed, turn);
+                    self.send_copies(routed, pass);
                 }
-                Err(NoTarget::Leaves(exit)) => self.lanes.done.push((*exit, id)),
-                Err(cause) => self.strand(id, *cause, turn),
+                Err(Unrouted::Leaves(exit)) => self.lanes.finished.push((*exit, id)),
+                Err(cause) => self.strand(id, *cause, pass),
             }
         }
-        Err(Wait::Turn)
+        Err(Wait::NextPass)
     }
 
-    /// Reads and routes a dead letter. `None` if it is lost.
-    fn prepare(&mut self, id: u64, turn: &mut Turn<'_>) -> Result<Option<Routed>, Wait> {
+    /// Fails with [`Wait::Input`] while this node's bindings may be too old for the dead letter
+    /// `id`.
+    fn wait_for_metadata(&mut self, id: u64, pass: &Pass<'_>) -> Result<(), Wait> {
+        // One barrier covers all dead letters that exist now. So they are routed even if the node
+        // never catches up completely.
+        let is_lagging = pass.reached_index < pass.required_index;
+        if is_lagging && id >= self.metadata_barrier.end_id {
+            let newest = pass.source.machine().base().dead_letters(id).next_back();
+            let newest_id = newest.map_or(id, |(newest_id, _)| newest_id);
+            self.metadata_barrier = MetadataBarrier {
+                end_id: newest_id + 1,
+                index: pass.required_index,
+            };
+        }
+
+        let is_current = pass.has_read_lease && pass.reached_index >= self.metadata_barrier.index;
+        if is_current || pass.is_last_chance {
+            Ok(())
+        } else {
+            Err(Wait::Input)
+        }
+    }
+
+    /// Reads and routes the dead letter `id`. Returns `None` if it is lost. The error says what to
+    /// wait for if that cannot be done now.
+    fn read_and_route(&mut self, id: u64, pass: &mut Pass<'_>) -> Result<Option<Routed>, Wait> {
         if !self.lanes.has_room() {
             return Err(Wait::Memory);
         }
-        if let Some(current) = self.current.take().filter(|current| {
-            current.origin.id == id && self.lanes.next(id).is_some_and(|(next, _)| next == id)
-        }) {
-            return Ok(Some(current));
+        let partly_sent = self.partly_sent.take();
+        if let Some(routed) = partly_sent
+            && routed.origin.id == id
+            && self.lanes.next_copy_of(id).is_some()
+        {
+            return Ok(Some(routed));
         }
         if self.steps >= TURN_STEPS_MAX {
-            return Err(Wait::Turn);
+            return Err(Wait::NextPass);
         }
-        let Some(at) = turn
-            .source
-            .machine()
-            .base()
-            .dead_letter(id)
-            .map(|(letter, _)| letter.log_ref)
-        else {
+
+        let Some((letter, _)) = pass.source.machine().base().dead_letter(id) else {
             return Ok(None);
         };
+        let log_ref = letter.log_ref;
+        let is_in_memory = pass.source.fetch(log_ref);
+        if !is_in_memory {
+            return Err(Wait::Input);
+        }
         // If the log cannot be read, the replica repairs it, or tells the machine that the entry is
         // lost.
-        let payload = turn
-            .source
-            .fetch(at)
-            .then(|| turn.source.read(at))
-            .flatten()
-            .ok_or(Wait::Input)?;
-        let machine = turn.source.machine();
-        let floor = machine
-            .base()
-            .dead_letters(0)
-            .next()
-            .map_or(id, |(first, _)| first);
+        let payload = pass.source.read(log_ref).ok_or(Wait::Input)?;
+
+        let machine = pass.source.machine();
+        let oldest = machine.base().dead_letters(0).next();
         let origin = Origin {
-            group: turn.queue.source_number(turn.source.recovery_epoch()),
+            group: pass.queue.source_number(pass.source.recovery_epoch()),
             id,
-            floor,
+            floor: oldest.map_or(id, |(oldest_id, _)| oldest_id),
         };
-        let Some(mut routed) = Routed::new(
-            (turn.queue, machine),
-            origin,
-            &payload,
-            &turn.catalog,
-            self.id.node,
-        ) else {
+        let node = self.id.node;
+        let routed = Routed::new(pass.queue, machine, origin, &payload, &pass.catalog, node);
+        let Some(mut routed) = routed else {
             return Ok(None);
         };
+
         self.steps = self.steps.saturating_add(routed.steps);
-        routed.broadcast = self.clients.next_broadcast(
-            &routed.message.as_publish(),
-            routed.targets.as_ref().map_or(0, Vec::len),
-        );
+        let target_count = routed.targets.as_ref().map_or(0, Vec::len);
+        let publish = routed.message.as_publish();
+        routed.broadcast = self.clients.next_broadcast(&publish, target_count);
         if routed.closes_cycle {
-            turn.warnings.gone(turn.queue, Exit::Cycle, turn.now_ms);
+            pass.warnings
+                .warn_if_dropped(pass.queue, Exit::Cycle, pass.now_ms);
         }
         Ok(Some(routed))
     }
 
     /// Sends a dead letter through the lanes in which it is next, as far as the memory allows.
-    fn send_copies(&mut self, routed: Routed, turn: &Turn<'_>) {
+    fn send_copies(&mut self, routed: Routed, pass: &Pass<'_>) {
         let mut publish = routed.message.as_publish();
         publish.origin = Some(routed.origin);
-        while let Some(copy @ (id, group)) = self
-            .lanes
-            .next(routed.origin.id)
-            .filter(|(id, _)| *id == routed.origin.id)
-        {
+        while let Some(copy) = self.lanes.next_copy_of(routed.origin.id) {
             if !self.lanes.has_room() {
-                self.current = Some(routed);
+                self.partly_sent = Some(routed);
                 return;
             }
-            // An operator can lead what waits for a full target elsewhere, by changing the
-            // bindings.
-            if routed.is_at_least_once
-                && !routed
-                    .targets
-                    .as_ref()
-                    .is_ok_and(|targets| targets.binary_search(&group).is_ok())
-            {
+            let LetterCopy { id, target } = copy;
+            // By changing the bindings, an operator can redirect the dead letters that wait for a
+            // full target.
+            if routed.is_at_least_once && !routed.has_target(target) {
                 self.lanes.withdraw(copy);
                 continue;
             }
-            publish.ttl_ms = match turn
-                .catalog
-                .queue_by_group(group)
-                .map(|target| target.purpose)
-            {
-                Some(Purpose::Delays) => routed.delay_ms.or(Some(0)),
+
+            let target_queue = pass.catalog.queue_by_group(target);
+            publish.ttl_ms = match target_queue.map(|queue| queue.purpose) {
+                Some(Purpose::Delays) => Some(routed.delay_ms.unwrap_or(0)),
                 Some(Purpose::History) => None,
                 _ => routed.ttl_ms,
             };
-            self.clients.client(group).publish_copy(
-                &publish,
-                routed.broadcast,
-                Some((CHANNEL, id)),
-                turn.now_ms,
-            );
-            self.lanes.sent(copy, publish.payload_len(), turn.now_ms);
+            let client = self.clients.client(target);
+            client.publish_copy(&publish, routed.broadcast, Some((CHANNEL, id)), pass.now_ms);
+            self.lanes
+                .record_sent(copy, publish.payload_len(), pass.now_ms);
         }
     }
 
     /// Keeps a dead letter that has no target, until it may have one.
-    fn strand(&mut self, id: u64, cause: NoTarget, turn: &mut Turn<'_>) {
-        turn.warnings.stranded(turn.queue, turn.now_ms);
-        let version = Some(turn.catalog.routing_version());
+    fn strand(&mut self, id: u64, cause: Unrouted, pass: &mut Pass<'_>) {
+        pass.warnings.warn_stranded(pass.queue, pass.now_ms);
         let stranded = self.stranded.get_or_insert_with(|| Stranded {
             ids: RangeSet::new(),
             count: 0,
-            version,
-            since_ms: turn.now_ms,
+            routing_version: Some(pass.catalog.routing_version()),
+            since_ms: pass.now_ms,
         });
         stranded.ids.insert(id..id + 1);
         stranded.count += 1;
-        // The machine's settings follow the metadata's a little later.
-        let is_behind = turn
+
+        // The machine's settings follow the metadata's a little later, and may name another
+        // exchange then.
+        let applied_version = pass.source.machine().base().config_version;
+        let awaits_settings = pass
             .catalog
-            .queue_by_group(turn.queue.group)
-            .is_some_and(|queue| {
-                !queue.is_ended() && queue.configured > turn.source.machine().base().config_version
-            });
-        stranded
-            .version
-            .take_if(|_| cause == NoTarget::Unknown || is_behind);
+            .queue_by_group(pass.queue.group)
+            .is_some_and(|queue| !queue.is_ended() && queue.configured > applied_version);
+        if cause == Unrouted::AwaitsExchange || awaits_settings {
+            stranded.routing_version = None;
+        }
     }
 
-    /// When the cost of earlier dead letters allows the next one.
-    fn resume_ms(&self) -> u64 {
-        let excess = self.steps.saturating_sub(TURN_STEPS_MAX - 1);
-        self.steps_ms + u64::from(excess.div_ceil(STEPS_PER_MS))
+    /// Has the stranded dead letters routed again, if their wait is over and that may now succeed.
+    fn retry_stranded(&mut self, view: &View, now_ms: u64) {
+        let Some(stranded) = &mut self.stranded else {
+            return;
+        };
+        if now_ms < stranded.retry_ms() {
+            return;
+        }
+
+        if stranded.routing_version == Some(view.routing_version()) {
+            // The bindings have not changed, so the wait starts again.
+            stranded.since_ms = now_ms;
+            stranded.count = 0;
+        } else if let Some(stranded) = self.stranded.take() {
+            self.lanes.to_reroute.extend(stranded.ids);
+        }
     }
 
+    /// Frees the memory of the copies whose targets have not answered in time. Those copies are
+    /// sent again later.
+    fn give_up_overdue_copies(&mut self, now_ms: u64) {
+        for group in self.lanes.take_overdue_targets(now_ms) {
+            let mut notices = Vec::new();
+            let client = self.clients.client(group);
+            client.discard_publishes(now_ms, &mut notices);
+            self.on_notices(group, notices, now_ms);
+        }
+    }
+
+    /// When the cost of earlier dead letters has drained enough to allow the next one.
+    fn next_pass_ms(&self) -> u64 {
+        let excess_steps = self.steps.saturating_sub(TURN_STEPS_MAX - 1);
+        self.steps_ms + u64::from(excess_steps.div_ceil(STEPS_PER_MS))
+    }
+
+    /// Passes the answers of the target `group` to its lane.
     fn on_notices(&mut self, group: GroupId, notices: Vec<QueueNotice>, now_ms: u64) {
         for notice in notices {
-            match notice {
-                QueueNotice::Confirmed(_, ids) => {
-                    self.lanes.answered(group, ids, Answer::Taken, now_ms)
-                }
-                QueueNotice::Refused(_, ids, NackCause::Full(_)) => {
-                    self.lanes.answered(group, ids, Answer::Refused, now_ms)
-                }
+            let (ids, answer) = match notice {
+                QueueNotice::Confirmed(_, ids) => (ids, Answer::Taken),
+                QueueNotice::Refused(_, ids, NackCause::Full(_)) => (ids, Answer::Refused),
                 QueueNotice::Refused(_, ids, _) | QueueNotice::Lost(_, ids) => {
-                    self.lanes.answered(group, ids, Answer::Unknown, now_ms)
+                    (ids, Answer::Unknown)
                 }
                 // The target was told that this node's process had ended, and accepts nothing more
                 // from this session.
-                QueueNotice::Forgotten => self.is_lost = true,
-                // The others are about requests and consumers.
-                _ => {}
-            }
+                QueueNotice::Forgotten => {
+                    self.is_lost = true;
+                    continue;
+                }
+                // The other notices are about requests and consumers.
+                _ => continue,
+            };
+            self.lanes.record_answer(group, ids, answer, now_ms);
         }
     }
 
     /// Removes a deleted target. The dead letters that no other target has answered are routed
     /// again.
-    fn target_deleted(&mut self, group: GroupId, now_ms: u64) {
+    fn on_target_deleted(&mut self, group: GroupId, now_ms: u64) {
         self.leaders.forget(group);
         let mut notices = Vec::new();
         self.clients.remove(group, &mut notices);

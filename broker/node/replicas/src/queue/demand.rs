@@ -2,26 +2,39 @@
 
 use tokio::sync::watch;
 
+/// The federation links that watch a queue's demand: how many more messages its consumers can take.
 #[derive(Default)]
-pub(super) struct DemandWatchers(Vec<watch::Sender<u64>>);
+pub(super) struct DemandWatchers {
+    watchers: Vec<watch::Sender<u64>>,
+}
 
 impl DemandWatchers {
     pub(super) fn add(&mut self, watcher: watch::Sender<u64>) {
-        self.0.push(watcher);
+        self.watchers.push(watcher);
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.watchers.is_empty()
     }
 
-    /// Must precede the confirms of a step, or a link would use the same demand twice.
-    pub(super) fn tell(&mut self, demand: impl FnOnce() -> u64) {
-        self.0.retain(|watcher| !watcher.is_closed());
-        if !self.0.is_empty() {
-            let demand = demand();
-            for watcher in &self.0 {
-                watcher.send_if_modified(|known| std::mem::replace(known, demand) != demand);
-            }
+    /// Tells the watchers the demand, if it has changed. `compute_demand` is only called if there
+    /// are watchers.
+    ///
+    /// Must be called before the confirms of a step are sent, or a link would use the same demand
+    /// twice.
+    pub(super) fn notify(&mut self, compute_demand: impl FnOnce() -> u64) {
+        self.watchers.retain(|watcher| !watcher.is_closed());
+        if self.watchers.is_empty() {
+            return;
+        }
+
+        let demand = compute_demand();
+        for watcher in &self.watchers {
+            watcher.send_if_modified(|watched| {
+                let has_changed = *watched != demand;
+                *watched = demand;
+                has_changed
+            });
         }
     }
 }

@@ -4,8 +4,8 @@
 //! elected becomes its *stand-in*: it reports the queue's counts, and campaigns first when the
 //! queue wakes. Nothing else depends on that choice.
 //!
-//! It uses no actor and no clock. [`Dormant::chore`] depends only on the record and the [`Facts`],
-//! so no reason gets lost between two looks.
+//! It uses no actor and no clock. [`Dormant::chore`] depends only on the record and the
+//! [`ClusterFacts`], so no reason to wake gets lost between two visits of the sweep.
 
 use std::sync::Arc;
 
@@ -22,17 +22,23 @@ use warren_proto::record::SessionId;
 use super::environment::Environment;
 use super::report::{describe, report};
 
+/// The deadline of a state machine that has none.
+pub(super) const NO_DEADLINE: u64 = u64::MAX;
+
 /// What a node knows of its cluster at one time.
-pub struct Facts<'a> {
+pub struct ClusterFacts<'a> {
     directory: &'a Directory,
+    /// Which peers have changed their state, and in which order.
     pub changes: PeerChanges,
-    /// Includes this node.
-    up: Vec<NodeId>,
+    /// The nodes that are reachable, including this node.
+    reachable: Vec<NodeId>,
     in_maintenance: Vec<NodeId>,
+    /// This node's clock.
     pub now_ms: u64,
 }
 
-impl<'a> Facts<'a> {
+impl<'a> ClusterFacts<'a> {
+    /// Collects what the directory and the metadata say now.
     pub fn new(environment: &'a Environment, now_ms: u64) -> Self {
         let directory = &*environment.directory;
         let catalog = environment.metadata.view().catalog();
@@ -44,106 +50,133 @@ impl<'a> Facts<'a> {
         Self {
             directory,
             changes: directory.running().changes(),
-            up: directory.reachable(),
+            reachable: directory.reachable(),
             in_maintenance,
             now_ms,
         }
     }
 
+    /// Whether `node` is this node or a reachable peer.
     pub fn is_up(&self, node: NodeId) -> bool {
-        self.up.contains(&node)
+        self.reachable.contains(&node)
     }
 
+    /// Whether more than half of `voters` are up.
     pub fn reaches_majority(&self, voters: &[NodeId]) -> bool {
-        2 * voters.iter().filter(|voter| self.is_up(**voter)).count() > voters.len()
+        let voters_up = voters.iter().filter(|voter| self.is_up(**voter)).count();
+        2 * voters_up > voters.len()
     }
 
-    fn drains(&self, node: NodeId) -> bool {
+    /// Whether the node should lead only if no other can: it is in maintenance mode, its clock is
+    /// far off, or its disk is sick.
+    fn avoids_leading(&self, node: NodeId) -> bool {
         self.in_maintenance.contains(&node)
             || self.directory.is_skewed(node)
             || self.directory.is_sick(node)
     }
 
-    /// Whether the session has ended with a process of its node.
+    /// Whether the session belongs to a process that has ended, on this node or on another.
     pub(super) fn has_ended(&self, session: SessionId) -> bool {
-        let is_earlier = session.node == self.directory.node()
+        let is_from_earlier_process = session.node == self.directory.node()
             && session.incarnation != self.directory.incarnation();
-        is_earlier || self.directory.has_ended(session)
+        is_from_earlier_process || self.directory.has_ended(session)
     }
 }
 
-/// The order in which the sweep wakes replicas.
+/// The order in which the sweep wakes replicas, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
     /// Messages may be held by consumers that are gone, or expire by settings that are outdated.
     Messages,
+    /// A deadline of the state machine has passed.
     Deadline,
     /// The queue has messages or consumers.
     InUse,
+    /// The queue has neither messages nor consumers.
     Empty,
 }
 
-/// How this node reports for a dormant queue.
+/// Whether, and in which role, this node reports the statistics of a dormant queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listing {
+    /// This node does not report them.
     None,
-    /// No majority is known to have the same log.
+    /// This node reports them although no majority is known to have the same log.
     StandIn,
-    /// The replica leads, or would be elected.
+    /// This node reports them because its replica leads, or would be elected.
     Leader,
 }
 
-/// A replica without its actor. A clone is cheap.
+/// The record of a replica that has no actor. A clone is cheap.
 #[derive(Clone, Debug)]
 pub struct Dormant {
     pub(super) group: DormantGroup,
     pub(super) machine: Parked,
     /// The oldest session from each node.
     pub(super) sessions: Box<[SessionId]>,
-    /// The backups that have a snapshot of the queue.
+    /// The ids of the backups that have a snapshot of the queue.
     backups: Box<[u64]>,
-    /// The machine's next deadline on this node's clock; `u64::MAX` if it has none.
+    /// The machine's next deadline on this node's clock, or [`NO_DEADLINE`].
     deadline_ms: u64,
+    /// The version of the settings that the machine has applied.
     config_version: u64,
     /// How many of the [`PeerChanges`] the record reflects.
     changes_seen: u64,
     has_messages: bool,
     has_consumers: bool,
     has_unacked: bool,
-    /// A node with sessions has changed, so those may have ended or missed something.
+    /// Whether a node with sessions has changed, so that those may have ended or missed something.
     pub(super) has_doubtful_sessions: bool,
-    /// A session misses the leader.
-    pub(super) is_asked_for: bool,
-    /// A peer has a later digest.
+    /// Whether a session has asked who leads the queue.
+    pub(super) has_leader_query: bool,
+    /// Whether a peer has sent a later digest than this replica's.
     pub(super) is_behind: bool,
+    /// How this node currently reports the queue's statistics.
     pub(super) listing: Listing,
 }
 
-/// Whether the machine has nothing that a leader would have to go on with.
-pub(super) fn is_at_rest(machine: &AnyMachine) -> bool {
+/// The head message of a dormant queue, as operators see it.
+#[derive(Clone, Copy)]
+struct HeadMessage {
+    /// When the message was stored.
+    stored_ms: u64,
+    /// The message's `timestamp` property.
+    timestamp: Option<u64>,
+}
+
+/// Whether the machine has nothing that a leader would have to go on with: no deletion, no dead
+/// letters and no salvage of a damaged log.
+pub(super) fn has_no_leader_work(machine: &AnyMachine) -> bool {
     let base = machine.base();
     !base.ended && !base.has_dead_letters() && base.salvage_since.is_none()
 }
 
-/// The machine's next deadline on this node's clock; `u64::MAX` if it has none.
+/// The machine's next deadline on this node's clock, or [`NO_DEADLINE`].
 pub(super) fn deadline_ms(core: &mut GroupCore<AnyMachine>, now_ms: u64) -> u64 {
-    core.machine()
-        .next_deadline()
-        .map_or(u64::MAX, |deadline_ms| {
-            core.local_time_ms(deadline_ms, now_ms)
-        })
+    match core.machine().next_deadline() {
+        Some(deadline_ms) => core.local_time_ms(deadline_ms, now_ms),
+        None => NO_DEADLINE,
+    }
 }
 
 impl Dormant {
+    /// Packs a replica into a record. `changes_seen` is the number of [`PeerChanges`] that the
+    /// replica has acted on.
     pub(super) fn new(
-        own: NodeId,
-        (group, machine): (DormantGroup, AnyMachine),
+        this_node: NodeId,
+        group: DormantGroup,
+        machine: AnyMachine,
         deadline_ms: u64,
         changes_seen: u64,
     ) -> Self {
         let stats = machine.stats();
-        let mut sessions = Vec::from_iter(machine.base().sessions());
+        let mut sessions: Vec<SessionId> = machine.base().sessions().collect();
         sessions.dedup_by_key(|session| session.node);
+        let listing = if group.leader() == Some(this_node) {
+            Listing::Leader
+        } else {
+            Listing::None
+        };
         Self {
             sessions: sessions.into(),
             backups: machine.base().backups().collect(),
@@ -154,260 +187,290 @@ impl Dormant {
             has_consumers: stats.consumers > 0,
             has_unacked: stats.unacked > 0,
             has_doubtful_sessions: false,
-            is_asked_for: false,
+            has_leader_query: false,
             is_behind: false,
-            listing: if group.leader() == Some(own) {
-                Listing::Leader
-            } else {
-                Listing::None
-            },
+            listing,
             group,
             machine: Parked::new(machine),
         }
     }
 
-    /// Catches up with the changes of other nodes. Must precede every other look at the record.
-    pub(super) fn refresh(&mut self, queue: &Queue, facts: &Facts<'_>) {
-        let own = facts.directory.node();
-        let seen = self.changes_seen;
-        self.changes_seen = seen.max(facts.changes.count);
-        let is_doubtful = |node| facts.changes.has_changed(node, seen) || !facts.is_up(node);
-        for at in 0..self.group.members().len() {
-            let member = self.group.members()[at];
-            if is_doubtful(member) {
-                self.group.forget_peer(member);
+    /// Catches up with the changes of other nodes. Must be called before the record is read.
+    pub(super) fn refresh(&mut self, queue: &Queue, facts: &ClusterFacts<'_>) {
+        let this_node = facts.directory.node();
+        let seen_before = self.changes_seen;
+        self.changes_seen = seen_before.max(facts.changes.count);
+        let has_changed = |node| facts.changes.has_changed(node, seen_before);
+
+        for position in 0..self.group.members().len() {
+            let member = self.group.members()[position];
+            if has_changed(member) || !facts.is_up(member) {
+                self.group.doubt(member);
             }
         }
+
         // A leader has dealt with the nodes that were down when it fell dormant.
-        let leads = self.group.leader() == Some(own);
-        let is_news = |node| {
-            if leads {
-                facts.changes.has_changed(node, seen)
-            } else {
-                is_doubtful(node)
+        let leads = self.group.leader() == Some(this_node);
+        for session in &self.sessions {
+            if has_changed(session.node) || (!leads && !facts.is_up(session.node)) {
+                self.has_doubtful_sessions = true;
+                break;
             }
-        };
-        self.has_doubtful_sessions |= self.sessions.iter().any(|session| is_news(session.node));
+        }
+
         // An outage must not count as time in which the queue was unused, and a new term starts
         // that time again.
         if queue.settings.expires_ms.is_some() && !facts.reaches_majority(self.group.members()) {
-            self.group.forget_leadership_of(own);
+            self.group.depose(this_node);
         }
     }
 
-    /// The members that can be reached, and are not known to have the same log.
-    pub fn doubted<'a>(&'a self, facts: &'a Facts<'_>) -> impl Iterator<Item = NodeId> + 'a {
-        self.group
-            .members()
-            .iter()
-            .copied()
-            .filter(|member| facts.is_up(*member) && !self.group.has_same_log(*member))
+    /// The members to compare digests with: those that are reachable, and are not known to have the
+    /// same log.
+    pub fn doubted<'a>(&'a self, facts: &'a ClusterFacts<'_>) -> impl Iterator<Item = NodeId> + 'a {
+        let members = self.group.members().iter().copied();
+        members.filter(|member| facts.is_up(*member) && !self.group.is_level(*member))
     }
 
-    pub(super) fn digest(&self, own: NodeId, queue: &Queue) -> Digest {
+    /// The summary of this replica by which a peer finds out whether one of the two is behind.
+    pub(super) fn digest(&self, this_node: NodeId, queue: &Queue) -> Digest {
         Digest {
             has_messages: self.has_messages,
-            ..self.group.digest(own, queue.group)
+            ..self.group.digest(this_node, queue.group)
         }
     }
 
-    /// Whether consumers hold messages.
+    /// Whether consumers hold unacknowledged messages.
     pub fn has_unacked(&self) -> bool {
         self.has_unacked
     }
 
-    fn follows(&self, own: NodeId) -> bool {
-        self.group.leader().is_some_and(|leader| leader != own)
+    /// Whether the replica knows a leader on another node.
+    fn follows(&self, this_node: NodeId) -> bool {
+        self.group
+            .leader()
+            .is_some_and(|leader| leader != this_node)
     }
 
-    /// When to look at the record again. A follower leaves that to its leader. A deadline that has
-    /// passed is a chore, or waits for a node.
-    pub fn deadline_ms(&self, facts: &Facts<'_>) -> Option<u64> {
+    /// When the sweep has to visit the replica again: at the machine's next deadline, or when a
+    /// backup's lease ends. `None` on a follower, which leaves both to its leader.
+    ///
+    /// Only future times are returned. An overdue one is reported by `Dormant::chore`, at once or
+    /// when a majority is reachable again.
+    pub fn deadline_ms(&self, facts: &ClusterFacts<'_>) -> Option<u64> {
         if self.follows(facts.directory.node()) {
             return None;
         }
-        let leases = self
+        let lease_ends = self
             .backups
             .iter()
             .filter_map(|id| facts.directory.check_backup(*id, facts.now_ms));
-        leases
+        lease_ends
             .chain([self.deadline_ms])
-            .filter(|at_ms| (facts.now_ms + 1..u64::MAX).contains(at_ms))
+            .filter(|at_ms| *at_ms > facts.now_ms && *at_ms != NO_DEADLINE)
             .min()
     }
 
-    /// Whether this replica is the first choice for a leader among those that can be reached.
-    pub(super) fn is_first(&self, queue: &Queue, facts: &Facts<'_>) -> bool {
-        let up = queue
-            .replicas()
-            .iter()
-            .copied()
-            .filter(|node| facts.is_up(*node));
-        up.min_by_key(|node| (facts.drains(*node), *node != queue.preferred_leader()))
-            == Some(facts.directory.node())
+    /// Whether this replica is the first choice for a leader among those that are reachable.
+    pub(super) fn is_first_candidate(&self, queue: &Queue, facts: &ClusterFacts<'_>) -> bool {
+        let replicas = queue.replicas().iter().copied();
+        // `false` sorts first, so a node that is fit to lead wins, and then the preferred leader.
+        let rank = |node: &NodeId| {
+            (
+                facts.avoids_leading(*node),
+                *node != queue.preferred_leader(),
+            )
+        };
+        let best = replicas.filter(|node| facts.is_up(*node)).min_by_key(rank);
+        best == Some(facts.directory.node())
     }
 
-    /// How this node should report for the queue. While a comparison is due, no node begins or
-    /// stops to. That does not hold for a sick peer, which may not even know the queue yet.
-    pub(super) fn wanted_listing(&self, queue: &Queue, facts: &Facts<'_>) -> Listing {
+    /// Decides whether, and in which role, this node should report the queue's statistics.
+    pub(super) fn wanted_listing(&self, queue: &Queue, facts: &ClusterFacts<'_>) -> Listing {
         match self.group.leader() {
-            Some(leader) if leader == facts.directory.node() => Listing::Leader,
-            Some(_) => Listing::None,
-            None if self
-                .doubted(facts)
-                .any(|peer| !facts.directory.is_sick(peer)) =>
-            {
-                self.listing
-            }
-            None if !self.is_first(queue, facts) => Listing::None,
-            None if facts.reaches_majority(self.group.members()) => Listing::Leader,
-            None => Listing::StandIn,
+            Some(leader) if leader == facts.directory.node() => return Listing::Leader,
+            Some(_) => return Listing::None,
+            None => {}
+        }
+
+        // While a comparison of digests is due, no node starts or stops reporting. A sick peer is
+        // not waited for: it may not even know the queue yet.
+        let awaits_comparison = self
+            .doubted(facts)
+            .any(|peer| !facts.directory.is_sick(peer));
+        if awaits_comparison {
+            self.listing
+        } else if !self.is_first_candidate(queue, facts) {
+            Listing::None
+        } else if facts.reaches_majority(self.group.members()) {
+            Listing::Leader
+        } else {
+            Listing::StandIn
         }
     }
 
-    /// Whether the replica has to be woken, and how soon.
-    pub(super) fn chore(&self, queue: &Queue, facts: &Facts<'_>) -> Option<Urgency> {
-        let own = facts.directory.node();
-        let members = self.group.members();
-        let is_up_to_date = facts.directory.is_up_to_date();
+    /// How urgently the replica has to be woken. `None` if it can stay dormant.
+    pub(super) fn chore(&self, queue: &Queue, facts: &ClusterFacts<'_>) -> Option<Urgency> {
         let is_in_use = self.has_messages || self.has_consumers;
-        let in_turn = if is_in_use {
+        let routine_urgency = if is_in_use {
             Urgency::InUse
         } else {
             Urgency::Empty
         };
+
+        // A forced recovery is the only work that needs no majority.
         if self.group.recovery_epoch() < queue.recovery_epoch() {
-            return Some(in_turn);
+            return Some(routine_urgency);
         }
-        if !facts.reaches_majority(members) || (self.follows(own) && !self.is_behind) {
+        let leaves_work_to_leader = self.follows(facts.directory.node()) && !self.is_behind;
+        if !facts.reaches_majority(self.group.members()) || leaves_work_to_leader {
             return None;
         }
-        let has_sessions_to_check = self
-            .sessions
+
+        let has_work_for_sessions = self.has_sessions_to_check(facts) || self.has_leader_query;
+        let has_new_settings = queue.configured > self.config_version;
+        let may_hold_messages_back = has_work_for_sessions && self.has_unacked;
+        let may_expire_wrongly = has_new_settings && self.deadline_ms != NO_DEADLINE;
+        if may_hold_messages_back || may_expire_wrongly {
+            return Some(Urgency::Messages);
+        }
+        if self.deadline_ms <= facts.now_ms {
+            return Some(Urgency::Deadline);
+        }
+
+        // An empty queue gets its new settings with its next command, unless it can expire.
+        let needs_settings = has_new_settings && (is_in_use || queue.settings.expires_ms.is_some());
+        let is_due = self.is_behind
+            || has_work_for_sessions
+            || queue.is_ended()
+            || self.has_abandoned_backup(facts)
+            || needs_settings
+            || self.has_placement_work(queue, facts);
+        is_due.then_some(routine_urgency)
+    }
+
+    /// Whether a session has ended with its process, or may have while it consumes or holds
+    /// messages.
+    fn has_sessions_to_check(&self, facts: &ClusterFacts<'_>) -> bool {
+        let sessions_matter = self.has_consumers || self.has_unacked;
+        self.has_ended_session(facts) || (self.has_doubtful_sessions && sessions_matter)
+    }
+
+    /// Whether one of the queue's sessions belongs to a process that has ended.
+    pub(super) fn has_ended_session(&self, facts: &ClusterFacts<'_>) -> bool {
+        self.sessions
             .iter()
             .any(|session| facts.has_ended(*session))
-            || (self.has_doubtful_sessions && (self.has_consumers || self.has_unacked));
-        // An empty queue gets its new settings with its next command.
-        let has_new_settings = queue.configured > self.config_version;
-        let has_deadline = self.deadline_ms < u64::MAX;
-        let is_moving = queue.move_epoch().is_some() || !is_same_set(members, queue.wanted());
+    }
+
+    /// Whether the queue keeps a snapshot for a backup whose lease has ended.
+    fn has_abandoned_backup(&self, facts: &ClusterFacts<'_>) -> bool {
+        self.backups
+            .iter()
+            .any(|id| facts.directory.check_backup(*id, facts.now_ms).is_none())
+    }
+
+    /// Whether the group's members or its leader have to change, and can do so now.
+    fn has_placement_work(&self, queue: &Queue, facts: &ClusterFacts<'_>) -> bool {
+        if !facts.directory.is_up_to_date() {
+            return false;
+        }
+        let members = self.group.members();
+        let must_move = queue.moves().is_some() || !is_same_set(members, queue.wanted());
         let can_move = queue
             .wanted()
             .iter()
             .all(|node| members.contains(node) || facts.is_up(*node));
-        if ((has_sessions_to_check || self.is_asked_for) && self.has_unacked)
-            || (has_new_settings && has_deadline)
-        {
-            Some(Urgency::Messages)
-        } else if self.deadline_ms <= facts.now_ms {
-            Some(Urgency::Deadline)
-        } else {
-            let is_due = self.is_behind
-                || self.is_asked_for
-                || has_sessions_to_check
-                || queue.is_ended()
-                || self
-                    .backups
-                    .iter()
-                    .any(|id| facts.directory.check_backup(*id, facts.now_ms).is_none())
-                || (has_new_settings && (is_in_use || queue.settings.expires_ms.is_some()))
-                || (is_up_to_date
-                    && ((is_moving && can_move) || self.should_hand_over(queue, facts)));
-            is_due.then_some(in_turn)
+        (must_move && can_move) || self.should_transfer_leadership(queue, facts)
+    }
+
+    /// Whether this replica leads and another one should. A skewed clock on this node is no reason,
+    /// because a dormant leader stamps no entries with it.
+    fn should_transfer_leadership(&self, queue: &Queue, facts: &ClusterFacts<'_>) -> bool {
+        let this_node = facts.directory.node();
+        if self.group.leader() != Some(this_node) {
+            return false;
         }
+        let is_in_maintenance = facts.in_maintenance.contains(&this_node);
+        self.group.members().iter().any(|&member| {
+            let is_better = is_in_maintenance || member == queue.preferred_leader();
+            member != this_node
+                && is_better
+                && self.group.is_level(member)
+                && !facts.avoids_leading(member)
+        })
     }
 
-    /// Whether this replica leads and another one should. A clock that is off is no reason while
-    /// nothing is stamped with it.
-    fn should_hand_over(&self, queue: &Queue, facts: &Facts<'_>) -> bool {
-        let own = facts.directory.node();
-        let is_better =
-            |node: NodeId| node == queue.preferred_leader() || facts.in_maintenance.contains(&own);
-        let mut others = self
-            .group
-            .members()
-            .iter()
-            .copied()
-            .filter(|member| *member != own);
-        self.group.leader() == Some(own)
-            && others.any(|member| {
-                is_better(member) && self.group.has_same_log(member) && !facts.drains(member)
-            })
-    }
-
+    /// Restores the state machine that a dormant replica has parked.
     pub(super) fn unpack(
         machine: Parked,
         queue: &Queue,
         environment: &Environment,
     ) -> Arc<AnyMachine> {
-        let kind = || {
-            environment
-                .kinds
-                .of(queue)
-                .expect("the replica was opened with its machine")
-        };
-        machine.unpack(|| kind().new_machine(queue, &environment.directory))
+        machine.unpack(|| {
+            let kind = environment.kinds.for_queue(queue);
+            let kind = kind.expect("the replica was opened with its machine");
+            kind.new_machine(queue, &environment.directory)
+        })
     }
 
-    /// The status that operators are shown, and the number of entries that were read from the disk.
-    fn status(&self, own: NodeId, listing: Listing) -> (Status, u64) {
-        let (status, reads) = self.group.status(own);
-        match listing {
-            Listing::Leader => (
-                Status {
-                    role: Role::Leader,
-                    leader: Some(own),
-                    ..status
-                },
-                reads,
-            ),
-            Listing::StandIn | Listing::None => (status, reads),
+    /// The Raft status that operators are shown, and the number of entries that were read from the
+    /// disk. A replica that would be elected is shown as the leader.
+    fn status(&self, this_node: NodeId, listing: Listing) -> (Status, u64) {
+        let (mut status, reads) = self.group.status(this_node);
+        if listing == Listing::Leader {
+            status.role = Role::Leader;
+            status.leader = Some(this_node);
         }
+        (status, reads)
     }
 
-    /// When the oldest message was stored, and its timestamp property. Waits for the disk.
-    fn head(
+    /// Reads the queue's oldest message from the disk. `None` if there is none, if it cannot be
+    /// read, or if this node does not report head messages.
+    fn read_head(
         &self,
         machine: &AnyMachine,
         queue: &Queue,
         environment: &Environment,
-    ) -> Option<(u64, Option<u64>)> {
-        let at = machine
-            .approximate_head()
-            .filter(|_| environment.reads_head_messages)?;
-        let (stored_ms, payload) =
-            environment
-                .io
-                .read_dormant(queue.group, &self.group, at.index)?;
-        Some((
+    ) -> Option<HeadMessage> {
+        if !environment.reads_head_messages {
+            return None;
+        }
+        let head = machine.approximate_head()?;
+        let io = &environment.io;
+        let (stored_ms, entry) = io.read_dormant(queue.group, &self.group, head.index)?;
+        let message = entry.get(head.range());
+        Some(HeadMessage {
             stored_ms,
-            payload
-                .get(at.range())
-                .and_then(|message| timestamp(&payload.slice_ref(message))),
-        ))
+            timestamp: message.and_then(|message| timestamp(&entry.slice_ref(message))),
+        })
     }
 
-    /// The statistics for this listing. May wait for the disk.
+    /// The statistics that this node reports with `listing`, if any. May wait for the disk.
     pub(super) fn report(
         &self,
         listing: Listing,
         queue: &Queue,
         environment: &Environment,
     ) -> Option<QueueReport> {
-        let machine = (listing != Listing::None)
-            .then(|| Self::unpack(self.machine.clone(), queue, environment))?;
+        if listing == Listing::None {
+            return None;
+        }
+        let machine = Self::unpack(self.machine.clone(), queue, environment);
         let (status, reads) = self.status(environment.io.node, listing);
+        let head = self.read_head(&machine, queue, environment);
         let mut replica = QueueReport {
             raft: Some(status),
-            utilisation: f64::from(machine.backlog() == 0),
-            head_timestamp: self
-                .head(&machine, queue, environment)
-                .and_then(|(_, timestamp)| timestamp),
+            utilisation: steady_utilisation(&machine),
+            head_timestamp: head.and_then(|head| head.timestamp),
             ..QueueReport::default()
         };
         replica.disk.reads = reads;
+
         let mut report = report(&**machine, replica);
-        report.gauges.stand_ins = u64::from(listing == Listing::StandIn);
+        if listing == Listing::StandIn {
+            report.gauges.stand_ins = 1;
+        }
         Some(report)
     }
 
@@ -417,32 +480,37 @@ impl Dormant {
         queue: &Queue,
         environment: &Environment,
         in_detail: bool,
-        facts: &Facts<'_>,
+        facts: &ClusterFacts<'_>,
     ) -> Replica {
-        let own = environment.io.node;
+        let this_node = environment.io.node;
         let machine = Self::unpack(self.machine.clone(), queue, environment);
         let listing = self.wanted_listing(queue, facts);
-        let (status, reads) = self.status(own, listing);
+        let (status, reads) = self.status(this_node, listing);
         let voters = self.group.members();
-        let details = in_detail.then(|| {
-            let head = self.head(&machine, queue, environment);
-            Details {
-                head_timestamp: head.and_then(|(_, timestamp)| timestamp),
-                head_age_ms: head.map(|(stored_ms, _)| facts.now_ms.saturating_sub(stored_ms)),
+
+        let mut details = None;
+        if in_detail {
+            let head = self.read_head(&machine, queue, environment);
+            details = Some(Details {
+                head_timestamp: head.and_then(|head| head.timestamp),
+                head_age_ms: head.map(|head| facts.now_ms.saturating_sub(head.stored_ms)),
                 cached: machine.details(u64::MAX).cached,
                 memory: machine.memory() as u64,
-            }
-        });
+            });
+        }
+
         let may_take_over =
-            |voter: &NodeId| listing == Listing::Leader && self.group.has_same_log(*voter);
-        let role = match listing {
-            Listing::Leader => "leader",
-            _ if status.leader.is_some() || facts.reaches_majority(voters) => "follower",
-            _ => "candidate",
+            |voter: &NodeId| listing == Listing::Leader && self.group.is_level(*voter);
+        let role = if listing == Listing::Leader {
+            "leader"
+        } else if status.leader.is_some() || facts.reaches_majority(voters) {
+            "follower"
+        } else {
+            "candidate"
         };
         Replica {
             group: queue.group,
-            node: own,
+            node: this_node,
             role: role.to_owned(),
             is_dormant: true,
             voters: voters.to_vec(),
@@ -453,9 +521,14 @@ impl Dormant {
             reads,
             details,
             counted_at: Some(status.applied),
-            ..describe(&**machine, f64::from(machine.backlog() == 0)).with_status(status)
+            ..describe(&**machine, steady_utilisation(&machine)).with_status(status)
         }
     }
+}
+
+/// The consumer utilisation of a queue in which nothing has changed for long.
+fn steady_utilisation(machine: &AnyMachine) -> f64 {
+    if machine.backlog() == 0 { 1.0 } else { 0.0 }
 }
 
 /// Whether two lists without repeats have the same nodes.

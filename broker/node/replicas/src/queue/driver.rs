@@ -11,15 +11,21 @@ use super::browse;
 use super::readers::StreamLog;
 use super::replica::QueueReplica;
 
-/// A leader's work for its machine. A replica gets a new driver whenever its term or its role
-/// changes, unless it becomes the leader or stays a follower. `now_ms` is the node's clock.
+/// A leader's work for its state machine, besides applying entries.
+///
+/// A replica gets a new driver whenever its term or its role changes, unless it becomes the leader
+/// or stays a follower. `now_ms` is always the node's clock.
 #[allow(unused_variables, reason = "the defaults do nothing")]
 pub trait Driver: Send {
-    /// The replica has become the leader.
+    /// Called when the replica has become the leader.
     fn elected(&mut self, replica: &mut QueueReplica, now_ms: u64) {}
 
-    /// Called whenever all effects of the applied entries are performed. Returns whether there is
-    /// something new to propose or to poll.
+    /// Does the driver's work. Called whenever all effects of the applied entries are performed.
+    /// Returns whether the replica has something new to propose, or must poll its group again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be read.
     fn work(&mut self, replica: &mut QueueReplica, now_ms: u64) -> Result<bool, Error> {
         Ok(false)
     }
@@ -29,29 +35,37 @@ pub trait Driver: Send {
         None
     }
 
-    /// The queue's timer has fired, perhaps for another reason.
+    /// Called on the leader when the queue's timer has fired, whether or not it was for the driver.
     fn wake(&mut self, replica: &mut QueueReplica, now_ms: u64) {}
 
-    /// Whether it has slow work, for which all queues of a thread take turns.
-    fn awaits_turn(&self) -> bool {
+    /// Whether the driver has slow work, such as filter expressions, for which all queues of a
+    /// thread take turns.
+    fn awaits_slow_turn(&self) -> bool {
         false
     }
 
-    /// The next [`Driver::work`] may do that work.
-    fn begin_turn(&mut self) {}
+    /// Allows the next [`Driver::work`] to do one turn of the driver's slow work.
+    fn begin_slow_turn(&mut self) {}
 
-    /// A session asks for what it has missed.
+    /// Handles a session's request to the leader to repeat the deliveries that it has missed.
     fn on_resync(&mut self, request: &Resync, machine: &dyn MessageMachine) {}
 
-    /// A session of this node asks for [`Resync::local`]. The replica need not lead.
+    /// Handles the request of a session on this node to read from this replica
+    /// ([`Resync::local`]). The replica need not lead.
     fn read_locally(&mut self, request: &Resync, now_ms: u64) {}
 
-    /// Whether it has had such a request. Then it works on a follower too.
-    fn is_local(&self) -> bool {
+    /// Whether [`Driver::read_locally`] was ever called. If so, the driver works on a follower too.
+    fn has_local_readers(&self) -> bool {
         false
     }
 
-    /// Precedes the proposal that these entries, and the holes of others, are lost.
+    /// Lets the driver count the messages of damaged entries, before the leader proposes to give
+    /// them up. `lost` has the indexes of the entries that are lost entirely, and `holes` the
+    /// indexes of the others, each with its lost byte ranges.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be read.
     fn count_losses(
         &self,
         replica: &mut QueueReplica,
@@ -63,25 +77,23 @@ pub trait Driver: Send {
 
     /// The index of the log entry that [`Driver::browse`] reads first.
     fn first_entry(&self, machine: &dyn MessageMachine, from: BrowseFrom) -> Option<u64> {
-        machine
-            .list(from.start(machine.numbers()), 1)
-            .first()
-            .map(|message| message.log_ref.index)
+        let listed = machine.list(from.start(machine.numbers()), 1);
+        listed.first().map(|message| message.log_ref.index)
     }
 
-    /// Reads one part of the messages for an operator.
+    /// Reads one part of the queue's messages for an operator, starting at `from`.
     fn browse(&self, log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
-        browse::listed(log, from)
+        browse::read_queue_part(log, from)
     }
 
-    /// The queue is idle.
+    /// Frees memory that the driver only needs while the queue is active.
     fn release_memory(&mut self) {}
 
-    /// Whether a replica that falls dormant has to keep it.
+    /// Whether the driver has state that must be kept while its replica is dormant.
     fn has_state(&self) -> bool {
         false
     }
 }
 
-/// For a machine that needs no driver.
+/// The driver that does nothing, for a machine that needs none.
 impl Driver for () {}

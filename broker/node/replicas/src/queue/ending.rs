@@ -10,62 +10,83 @@ use warren_machines::base::MessageMachine;
 use warren_machines::metadata::{Change, Queue};
 use warren_proto::record::{Command, system};
 
-/// A step is repeated after this time, and then after twice as long up to the second value. The
-/// metadata give a change up if they have no majority for long.
-const REPEAT_MS: (u64, u64) = (10_000, 160_000);
+/// How long to wait before a step is first repeated. The wait doubles with each repeat. Repeats are
+/// needed because the metadata give a change up if they have no majority for long.
+const REPEAT_MIN_MS: u64 = 10_000;
+/// The longest wait before a step is repeated.
+const REPEAT_MAX_MS: u64 = 160_000;
 /// How long the last replies may hold up the deletion. Those for a node that is down may never be
 /// sent.
 const REPLIES_MS: u64 = 1_000;
 
+/// A step of a queue's deletion.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
+    /// The deletion has begun in the metadata, and the state machine has to be told.
     EndMachine,
+    /// The state machine has ended, and its last replies have to reach the sessions.
     SendReplies,
+    /// The metadata have to hide the queue, which stays for its dead letters.
     ReleaseName,
+    /// No dead letters are left, so the metadata can remove the queue and its group.
     Remove,
 }
 
-/// The step that is on its way, when it was taken, and how long to wait for it.
+/// A step that was taken, and whose result has not shown yet.
+#[derive(Clone, Copy)]
+struct Attempt {
+    step: Step,
+    started_ms: u64,
+    /// How long to wait for the result.
+    timeout_ms: u64,
+}
+
+/// The progress of a queue's deletion, as its leader drives it.
 #[derive(Default)]
-pub(super) struct Ending(Option<(Step, u64, u64)>);
+pub(super) struct Ending {
+    attempt: Option<Attempt>,
+}
 
 impl Ending {
-    /// Takes the next step, if one is due. Returns it if it is a command for the machine.
-    /// `is_announced` says that the machine has ended, and that its last replies were sent.
+    /// Takes the next step of the deletion, if one is due. If that step is a command for the state
+    /// machine, returns it for the caller to apply.
+    ///
+    /// `has_sent_replies` says that the machine has ended, and that its last replies were sent.
     #[inline]
     pub(super) fn advance(
         &mut self,
-        (queue, machine): (&Queue, &dyn MessageMachine),
-        is_announced: bool,
+        queue: &Queue,
+        machine: &dyn MessageMachine,
+        has_sent_replies: bool,
         metadata: &MetadataClient,
         now_ms: u64,
     ) -> Option<Bytes> {
-        let last = self.0.take();
-        let awaits_replies = !is_announced
-            && last.is_none_or(|(step, at_ms, _)| {
-                step == Step::SendReplies && now_ms.abs_diff(at_ms) < REPLIES_MS
-            });
-        let step = match (queue.is_ended(), machine.base().has_dead_letters()) {
-            (false, _) if !machine.base().ended => return None,
-            (false, _) if awaits_replies => Step::SendReplies,
-            (true, _) if !machine.base().ended => Step::EndMachine,
-            (_, false) => Step::Remove,
-            (false, true) => Step::ReleaseName,
-            (true, true) => return None,
+        let Some(step) = self.needed_step(queue, machine, has_sent_replies, now_ms) else {
+            self.attempt = None;
+            return None;
         };
-        self.0 = last.filter(|(taken, ..)| *taken == step);
-        let wait_ms = match self.0 {
-            Some((_, at_ms, wait_ms)) if now_ms.abs_diff(at_ms) < wait_ms => return None,
-            Some((.., wait_ms)) => REPEAT_MS.1.min(2 * wait_ms),
-            None if step == Step::SendReplies => REPLIES_MS,
-            None => REPEAT_MS.0,
+
+        let timeout_ms = match self.attempt {
+            Some(attempt) if attempt.step == step => {
+                if now_ms.abs_diff(attempt.started_ms) < attempt.timeout_ms {
+                    return None;
+                }
+                REPEAT_MAX_MS.min(2 * attempt.timeout_ms)
+            }
+            _ if step == Step::SendReplies => REPLIES_MS,
+            _ => REPEAT_MIN_MS,
         };
-        self.0 = Some((step, now_ms, wait_ms));
+        self.attempt = Some(Attempt {
+            step,
+            started_ms: now_ms,
+            timeout_ms,
+        });
+
         let metadata = metadata.on_behalf_of(&machine.base().ended_by);
         match step {
             Step::EndMachine => return Some(system(&Command::Delete(Default::default()))),
             Step::SendReplies => {
-                tracing::debug!(queue = %queue.name, "a deletion waits for the last replies")
+                tracing::debug!(queue = %queue.name, "a deletion waits for the last replies");
             }
             Step::ReleaseName => metadata.remove_queue(queue.group),
             Step::Remove => metadata.submit_later(Change::DiscardQueue { group: queue.group }),
@@ -73,8 +94,39 @@ impl Ending {
         None
     }
 
+    /// The step that the deletion is at. `None` if the queue is not being deleted, or if it only
+    /// waits for the targets of its dead letters.
+    #[inline]
+    fn needed_step(
+        &self,
+        queue: &Queue,
+        machine: &dyn MessageMachine,
+        has_sent_replies: bool,
+        now_ms: u64,
+    ) -> Option<Step> {
+        let base = machine.base();
+        let has_ended_in_metadata = queue.is_ended();
+        if !base.ended {
+            return has_ended_in_metadata.then_some(Step::EndMachine);
+        }
+
+        let may_wait_for_replies = self.attempt.is_none_or(|attempt| {
+            attempt.step == Step::SendReplies && now_ms.abs_diff(attempt.started_ms) < REPLIES_MS
+        });
+        if !has_ended_in_metadata && !has_sent_replies && may_wait_for_replies {
+            Some(Step::SendReplies)
+        } else if !base.has_dead_letters() {
+            Some(Step::Remove)
+        } else if !has_ended_in_metadata {
+            Some(Step::ReleaseName)
+        } else {
+            None
+        }
+    }
+
     /// When to call [`Ending::advance`] even if nothing happens.
     pub(super) fn next_check_ms(&self) -> Option<u64> {
-        self.0.map(|(_, at_ms, wait_ms)| at_ms + wait_ms)
+        let attempt = self.attempt?;
+        Some(attempt.started_ms + attempt.timeout_ms)
     }
 }

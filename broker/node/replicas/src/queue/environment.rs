@@ -27,11 +27,13 @@ pub trait Start: Send + Sync {
 /// When idle replicas fall dormant.
 #[derive(Clone, Copy, Debug)]
 pub struct Dormancy {
-    /// While fewer replicas than this are awake, a new one starts awake, and an idle one waits for
-    /// `patience_ms`. They cost a failover little, and their next command finds a leader.
+    /// While fewer replicas than this are awake, a new one starts awake, and an idle one stays
+    /// awake for `patience_ms`. So few replicas cost a failover little, and their next command
+    /// finds a leader at once.
     pub awake_max: usize,
+    /// How long an idle replica stays awake while few replicas are awake.
     pub patience_ms: u64,
-    /// How long an idle replica stays awake otherwise.
+    /// How long an idle replica stays awake while more than `awake_max` are awake.
     pub idle_ms: u64,
 }
 
@@ -55,20 +57,25 @@ pub struct Environment {
     pub io: Io,
     /// Options of the Raft groups.
     pub options: Options,
+    /// The state machines of this node's protocols.
     pub kinds: Kinds,
+    /// When idle replicas fall dormant.
     pub dormancy: Dormancy,
-    /// `None` if leaders do not follow their clients.
+    /// When a leader moves to the node of its clients. `None` if leaders never do.
     pub affinity: Option<Affinity>,
     /// Whether statistics include the head message's timestamp. In a simulation, the reads for it
     /// would change which reads the disk's faults hit.
     pub reads_head_messages: bool,
+    /// Starts the actors of queues.
     pub start: Box<dyn Start>,
+    /// The mailbox of the sweep, which looks after the dormant replicas.
     pub sweep: MailboxRef<SweepEvent>,
     /// The number of replicas that have an actor. Must be 0 at first.
     pub awake: AtomicUsize,
 }
 
 impl Environment {
+    /// The number of replicas that have an actor.
     pub(crate) fn awake(&self) -> usize {
         self.awake.load(Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! The mailbox of a durable queue's replica, whether or not that has an actor.
+//! The mailbox of a durable queue's replica, whether or not the replica has an actor.
 //!
 //! ```text
 //!            the sweep loads it              a message, or the sweep
@@ -12,9 +12,10 @@
 //! neither the directory's tables nor the log writer's listeners, which send to handles.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use actix::Message;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::contain::contain;
@@ -25,9 +26,10 @@ use warren_machines::metadata::Queue;
 use warren_proto::group::Digest;
 use warren_proto::node::Digests;
 
-use super::dormant::{Dormant, Facts, Listing, Urgency};
+use super::SendMode;
+use super::dormant::{ClusterFacts, Dormant, Listing, Urgency};
 use super::environment::Environment;
-use super::kinds::is_of_protocol;
+use super::kinds::belongs_to_protocol;
 use super::replica::{Leftovers, QueueReplica, Waking};
 use super::supervisor::SupervisedReplica;
 
@@ -38,16 +40,18 @@ use super::supervisor::SupervisedReplica;
 pub enum SweepEvent {
     /// A replica is new, has fallen dormant or is gone, or its record has changed.
     Look(Arc<Handle>),
-    /// Another node has changed, or this one's maintenance mode.
+    /// Another node's state has changed, or this node's maintenance mode.
     NodesChanged,
-    /// A peer's digests, which have arrived after this many
-    /// [changes](warren_directory::directory::PeerChanges).
+    /// A peer has sent the digests of its replicas.
     Digests {
         from: NodeId,
+        /// How many [changes of peers](warren_directory::directory::PeerChanges) there had been
+        /// when the digests arrived.
         changes_seen: u64,
         digests: Digests,
     },
-    /// See [`Inbound::Describe`].
+    /// An operator asks for the description of a replica that has no actor. The sweep answers this
+    /// [`Inbound::Describe`] in its place.
     Describe {
         handle: Arc<Handle>,
         in_detail: bool,
@@ -56,100 +60,115 @@ pub enum SweepEvent {
 }
 
 enum State {
-    /// `needs_actor`: the sweep has found that it cannot be dormant. `has_messages`: a peer has
-    /// said so.
+    /// The replica has neither an actor nor a record in memory.
     Unopened {
+        /// Whether the sweep has found that the replica cannot be dormant.
         needs_actor: bool,
+        /// Whether a peer has said that the queue has messages.
         has_messages: bool,
     },
+    /// The replica is a record without an actor.
     Dormant(Box<Dormant>, Option<Box<Leftovers>>),
+    /// The replica has an actor.
     Awake {
         mailbox: MailboxRef<Inbound>,
+        /// The number of messages that the handle has passed to this actor.
         sent: u64,
     },
     /// The queue was deleted, or the replica removed.
     Gone,
 }
 
+/// The part of a [`Handle`] that is behind its lock.
 struct Inner {
-    /// The latest that the owner has sent.
+    /// The queue's latest metadata that the owner of the replicas has sent.
     queue: Arc<Queue>,
     state: State,
 }
 
-/// What the sweep finds at a handle.
-pub(crate) enum Found {
+/// The state in which the sweep finds a replica.
+pub(crate) enum HandleStatus {
+    /// The queue was deleted, or the replica removed.
     Gone,
+    /// The replica has an actor.
     Awake,
+    /// The sweep has yet to load the replica from the store.
     Unopened,
-    /// It has no actor. `chore` says whether it needs one now.
+    /// The replica has no actor, and the sweep has nothing to load.
     Asleep {
+        /// How urgently the replica has to be woken. `None` if it needs no actor now.
         chore: Option<Urgency>,
+        /// A copy of the replica's record. `None` if only an actor can open the replica.
         record: Option<Dormant>,
     },
 }
 
-/// See the module's documentation.
+/// The mailbox of a durable queue's replica. It passes messages to the replica's actor, and first
+/// starts that actor if the replica is dormant or unopened.
 pub struct Handle {
     group: GroupId,
-    own: Weak<Self>,
+    weak_self: Weak<Self>,
     environment: Weak<Environment>,
     inner: Mutex<Inner>,
-    /// From its waking until it first has nothing to replicate.
+    /// Set from the replica's waking until it first has nothing to replicate.
     is_busy: AtomicBool,
 }
 
 impl Handle {
-    /// Registers the replica in the directory, and starts its actor unless many are awake.
+    /// Registers a new handle in the directory, and starts the replica's actor unless many replicas
+    /// are awake.
     pub(crate) fn register(queue: Arc<Queue>, environment: &Arc<Environment>) {
-        let starts = environment.awake() < environment.dormancy.awake_max || is_of_protocol(&queue);
-        let handle = Arc::new_cyclic(|own| Self {
+        let starts_awake =
+            environment.awake() < environment.dormancy.awake_max || belongs_to_protocol(&queue);
+        let state = State::Unopened {
+            needs_actor: false,
+            has_messages: false,
+        };
+        let handle = Arc::new_cyclic(|weak_self| Self {
             group: queue.group,
-            own: own.clone(),
+            weak_self: weak_self.clone(),
             environment: Arc::downgrade(environment),
-            inner: Mutex::new(Inner {
-                queue,
-                state: State::Unopened {
-                    needs_actor: false,
-                    has_messages: false,
-                },
-            }),
+            inner: Mutex::new(Inner { queue, state }),
             is_busy: AtomicBool::new(false),
         });
-        environment
-            .directory
-            .register_dormant(handle.group, handle.clone());
-        if starts {
+
+        let directory = &environment.directory;
+        directory.register_dormant(handle.group, handle.clone());
+        if starts_awake {
             handle.wake(environment);
         }
-        handle.look(environment);
+        handle.notify_sweep(environment);
     }
 
+    /// The Raft group of the replica.
     pub fn group(&self) -> GroupId {
         self.group
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    fn to_arc(&self) -> Arc<Self> {
+        self.weak_self.upgrade().expect("the caller has the handle")
     }
 
-    fn shared(&self) -> Arc<Self> {
-        self.own.upgrade().expect("the caller has the handle")
+    /// The node's environment. Fails once the node is stopping.
+    fn environment(&self) -> Result<Arc<Environment>, Refused> {
+        self.environment.upgrade().ok_or(Refused::Closed)
     }
 
-    fn look(&self, environment: &Environment) {
-        environment
-            .sweep
-            .force_send(SweepEvent::Look(self.shared()));
+    /// Asks the sweep to visit this replica, because its state has changed.
+    fn notify_sweep(&self, environment: &Environment) {
+        let event = SweepEvent::Look(self.to_arc());
+        environment.sweep.force_send(event);
     }
 
-    /// Starts the actor, unless there is one.
+    /// Starts the replica's actor, unless it has one or is gone.
     pub(crate) fn wake(&self, environment: &Arc<Environment>) {
-        self.start(&mut self.lock(), environment, true);
+        let may_campaign = true;
+        self.start_actor(&mut self.inner.lock(), environment, may_campaign);
     }
 
-    /// `may_campaign` is false if a peer wakes the replica: that one leads or campaigns.
-    fn start(&self, inner: &mut Inner, environment: &Arc<Environment>, may_campaign: bool) {
+    /// Starts the actor of a dormant or unopened replica, and does nothing for any other.
+    /// `may_campaign` says whether a dormant replica without a leader may start an election.
+    fn start_actor(&self, inner: &mut Inner, environment: &Arc<Environment>, may_campaign: bool) {
         let waking = match std::mem::replace(&mut inner.state, State::Gone) {
             State::Dormant(record, leftovers) => Some(Waking {
                 record,
@@ -157,144 +176,182 @@ impl Handle {
                 may_campaign,
             }),
             State::Unopened { .. } => None,
-            other @ (State::Awake { .. } | State::Gone) => return inner.state = other,
+            unchanged @ (State::Awake { .. } | State::Gone) => {
+                inner.state = unchanged;
+                return;
+            }
         };
+
         self.is_busy.store(true, Ordering::Relaxed);
         environment.awake.fetch_add(1, Ordering::Relaxed);
-        environment
-            .directory
-            .running()
-            .enter(self.group, self.shared());
+        let running = environment.directory.running();
+        running.enter(self.group, self.to_arc());
         METRICS.wake_ups.inc();
         METRICS.awake_replicas.inc();
-        let replica = SupervisedReplica::new(
-            inner.queue.clone(),
-            self.shared(),
-            environment.clone(),
-            waking,
-        );
+
+        let queue = inner.queue.clone();
+        let replica = SupervisedReplica::new(queue, self.to_arc(), environment.clone(), waking);
         inner.state = State::Awake {
             mailbox: environment.start.replica(replica),
             sent: 0,
         };
     }
 
-    /// Must be called when the handle stops passing messages to its actor. Returns how many changes
-    /// of peers that has seen.
-    fn stop(&self, environment: &Environment) -> u64 {
+    /// Stops counting the replica as awake. Must be called when the handle stops passing messages
+    /// to its actor. Returns how many changes of peers the actor was told of.
+    fn deregister_actor(&self, environment: &Environment) -> u64 {
         self.is_busy.store(false, Ordering::Relaxed);
         environment.awake.fetch_sub(1, Ordering::Relaxed);
         METRICS.awake_replicas.dec();
         environment.directory.running().leave(self.group)
     }
 
-    /// Replaces the actor by the record from `take_apart`, which gets the result of
-    /// [`Handle::stop`], if the actor has `handled` all that was sent to it.
+    /// Replaces the actor by a dormant record, unless a message is on its way to the actor. Returns
+    /// whether it did, in which case the actor must stop.
+    ///
+    /// `handled` is the number of messages that the actor has handled. `make_record` gets the
+    /// number of changes of peers that the actor was told of. If it returns `None`, the replica
+    /// has to be opened from the store again.
     pub(super) fn fall_dormant(
         &self,
         environment: &Environment,
         handled: u64,
-        take_apart: impl FnOnce(u64) -> Option<(Dormant, Option<Box<Leftovers>>)>,
+        make_record: impl FnOnce(u64) -> Option<(Dormant, Option<Box<Leftovers>>)>,
     ) -> bool {
-        let mut inner = self.lock();
-        if !matches!(inner.state, State::Awake { sent, .. } if sent == handled) {
+        let mut inner = self.inner.lock();
+        let has_handled_all = matches!(inner.state, State::Awake { sent, .. } if sent == handled);
+        if !has_handled_all {
             return false;
         }
-        inner.state = match take_apart(self.stop(environment)) {
+
+        let changes_seen = self.deregister_actor(environment);
+        inner.state = match make_record(changes_seen) {
             Some((record, leftovers)) => State::Dormant(Box::new(record), leftovers),
             None => State::Unopened {
                 needs_actor: true,
                 has_messages: true,
             },
         };
-        self.look(environment);
+        self.notify_sweep(environment);
         true
     }
 
+    /// Records that the replica has finished the work that it was woken for.
     #[inline]
-    pub(super) fn set_quiet(&self) {
+    pub(super) fn clear_busy(&self) {
         self.is_busy.store(false, Ordering::Relaxed);
     }
 
+    /// Whether the queue was deleted, or the replica removed.
     pub(crate) fn is_gone(&self) -> bool {
-        matches!(self.lock().state, State::Gone)
+        matches!(self.inner.lock().state, State::Gone)
     }
 
+    /// Whether the replica was woken and has had something to replicate ever since.
     pub(crate) fn is_busy(&self) -> bool {
         self.is_busy.load(Ordering::Relaxed)
     }
 
-    fn send(&self, message: Inbound, is_forced: bool) -> Result<(), Refused> {
-        let mut inner = self.lock();
+    /// Passes a message to the replica's actor, or deals with it in the absence of an actor.
+    fn send(&self, message: Inbound, mode: SendMode) -> Result<(), Refused> {
+        let mut inner = self.inner.lock();
         match &message {
-            Inbound::Stop { .. } | Inbound::Retire(_) => return self.end(inner, message),
+            Inbound::Stop { .. } | Inbound::Retire(_) => return self.end_replica(inner, message),
             Inbound::Placed(queue) | Inbound::Configured(queue) => {
-                let environment = self.environment.upgrade().ok_or(Refused::Closed)?;
-                // The actor finds out whether the log has to be applied again.
+                let environment = self.environment()?;
+                // Only the actor can find out whether the log has to be applied again.
                 if matches!(inner.state, State::Dormant(..))
                     && queue.skipped_entries != inner.queue.skipped_entries
                 {
-                    self.start(&mut inner, &environment, false);
+                    let may_campaign = false;
+                    self.start_actor(&mut inner, &environment, may_campaign);
                 }
                 inner.queue = queue.clone();
             }
             _ => {}
         }
-        if !matches!(inner.state, State::Awake { .. }) {
-            let environment = self.environment.upgrade().ok_or(Refused::Closed)?;
-            match (message, &mut inner.state) {
-                (_, State::Gone) => return Err(Refused::Closed),
-                (Inbound::Placed(queue) | Inbound::Configured(queue), _) => {
-                    environment.directory.statistics().note_dormant(&queue);
-                    self.look(&environment);
-                }
-                (Inbound::Describe { in_detail, answer }, _) => {
-                    environment.sweep.force_send(SweepEvent::Describe {
-                        handle: self.shared(),
-                        in_detail,
-                        answer,
-                    });
-                }
-                (Inbound::LeaderQuery { can_wait: true, .. }, State::Dormant(record, _)) => {
-                    if !std::mem::replace(&mut record.is_asked_for, true) {
-                        self.look(&environment);
-                    }
-                }
-                // Their senders ask again.
-                (Inbound::LeaderQuery { can_wait: true, .. } | Inbound::Compare(..), _) => {}
-                (message, _) => {
-                    self.start(
-                        &mut inner,
-                        &environment,
-                        !matches!(message, Inbound::Raft { .. }),
-                    );
-                    return inner.pass(message, is_forced);
-                }
+
+        match inner.state {
+            State::Awake { .. } => inner.send_to_actor(message, mode),
+            State::Gone => Err(Refused::Closed),
+            State::Unopened { .. } | State::Dormant(..) => {
+                self.send_while_asleep(&mut inner, message, mode)
             }
-            return Ok(());
         }
-        inner.pass(message, is_forced)
     }
 
-    /// Handles [`Inbound::Stop`] and [`Inbound::Retire`], which need no actor.
-    fn end(&self, mut inner: MutexGuard<'_, Inner>, message: Inbound) -> Result<(), Refused> {
-        let environment = self.environment.upgrade().ok_or(Refused::Closed)?;
-        let state = std::mem::replace(&mut inner.state, State::Gone);
+    /// Deals with a message for a dormant or unopened replica. Starts the actor only if the message
+    /// needs one.
+    fn send_while_asleep(
+        &self,
+        inner: &mut Inner,
+        message: Inbound,
+        mode: SendMode,
+    ) -> Result<(), Refused> {
+        let environment = self.environment()?;
+        match message {
+            Inbound::Placed(queue) | Inbound::Configured(queue) => {
+                environment.directory.statistics().note_dormant(&queue);
+                self.notify_sweep(&environment);
+            }
+            Inbound::Describe { in_detail, answer } => {
+                environment.sweep.force_send(SweepEvent::Describe {
+                    handle: self.to_arc(),
+                    in_detail,
+                    answer,
+                });
+            }
+            // The sweep wakes a dormant replica at its own pace. An unopened one ignores the query,
+            // which its sender repeats.
+            Inbound::LeaderQuery { can_wait: true, .. } => {
+                if let State::Dormant(record, _) = &mut inner.state
+                    && !record.has_leader_query
+                {
+                    record.has_leader_query = true;
+                    self.notify_sweep(&environment);
+                }
+            }
+            // The peer sends its digest again.
+            Inbound::Compare(..) => {}
+            message => {
+                // A peer that sends a Raft message leads or campaigns already.
+                let may_campaign = !matches!(message, Inbound::Raft { .. });
+                self.start_actor(inner, &environment, may_campaign);
+                return inner.send_to_actor(message, mode);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the replica for an [`Inbound::Stop`] or an [`Inbound::Retire`]. No actor is started for
+    /// that.
+    fn end_replica(
+        &self,
+        mut inner: MutexGuard<'_, Inner>,
+        message: Inbound,
+    ) -> Result<(), Refused> {
+        let environment = self.environment()?;
+        let previous_state = std::mem::replace(&mut inner.state, State::Gone);
         let queue = inner.queue.clone();
         drop(inner);
+
         environment.options.disk_space.forget(self.group);
         let statistics = environment.directory.statistics();
         let io = &environment.io;
-        match (state, message) {
+        match (previous_state, message) {
             (State::Gone, _) => return Err(Refused::Closed),
             (State::Awake { mailbox, .. }, message) => {
-                self.stop(&environment);
+                self.deregister_actor(&environment);
                 mailbox.force_send(message);
             }
             (_, Inbound::Retire(listener)) => {
                 statistics.list_dormant(&queue, None);
                 if let Err(error) = io.retire_stored(self.group, listener.clone()) {
-                    tracing::warn!(group = self.group, %error, "the remaining state of a removed replica cannot be read");
+                    tracing::warn!(
+                        group = self.group,
+                        %error,
+                        "the remaining state of a removed replica cannot be read"
+                    );
                     listener.persisted(self.group, 0);
                 }
             }
@@ -304,132 +361,158 @@ impl Handle {
             }
             _ => {}
         }
-        self.look(&environment);
+        self.notify_sweep(&environment);
         Ok(())
     }
 
-    /// Brings the record up to date, and with it the node's statistics. May wait for the disk.
-    pub(crate) fn visit(&self, environment: &Environment, facts: &Facts<'_>) -> Found {
-        let mut inner = self.lock();
+    /// Tells the sweep the replica's state. Brings a dormant replica's record up to date first, and
+    /// with it the node's statistics. May wait for the disk.
+    pub(crate) fn visit(
+        &self,
+        environment: &Environment,
+        facts: &ClusterFacts<'_>,
+    ) -> HandleStatus {
+        let mut inner = self.inner.lock();
         let Inner { queue, state } = &mut *inner;
-        let (record, queue) = match state {
-            State::Gone => return Found::Gone,
-            State::Awake { .. } => return Found::Awake,
+        let record = match state {
+            State::Gone => return HandleStatus::Gone,
+            State::Awake { .. } => return HandleStatus::Awake,
             State::Unopened {
                 needs_actor: false, ..
-            } => return Found::Unopened,
+            } => return HandleStatus::Unopened,
             State::Unopened { has_messages, .. } => {
-                // The leader wakes a replica that it is to add.
-                let is_added = queue.move_epoch().is_some()
-                    && !queue.founders().contains(&environment.io.node);
-                let is_awaited = is_added
-                    && environment
-                        .io
-                        .stored(self.group)
-                        .is_ok_and(|it| it.is_none());
-                let is_due = facts.reaches_majority(queue.replicas()) && !is_awaited;
                 let urgency = if *has_messages {
                     Urgency::InUse
                 } else {
                     Urgency::Empty
                 };
-                return Found::Asleep {
+                let is_due = self.should_open_now(queue, environment, facts);
+                return HandleStatus::Asleep {
                     chore: is_due.then_some(urgency),
                     record: None,
                 };
             }
             State::Dormant(record, _) => {
                 record.refresh(queue, facts);
-                (Dormant::clone(record), queue.clone())
+                Dormant::clone(record)
             }
         };
+        let queue = queue.clone();
         drop(inner);
-        let listing = record.wanted_listing(&queue, facts);
-        if listing != record.listing {
-            let report =
-                contain(|| record.report(listing, &queue, environment)).unwrap_or_default();
-            // If the replica has been awake meanwhile, the sweep is about to look again.
-            if let State::Dormant(now, _) = &mut self.lock().state
-                && now.digest(environment.io.node, &queue)
-                    == record.digest(environment.io.node, &queue)
-            {
-                now.listing = listing;
-                environment
-                    .directory
-                    .statistics()
-                    .list_dormant(&queue, report);
-            }
-        }
-        Found::Asleep {
+
+        self.update_listing(&record, &queue, environment, facts);
+        HandleStatus::Asleep {
             chore: record.chore(&queue, facts),
             record: Some(record),
         }
     }
 
-    /// Reads an unopened replica from the store, and leaves it dormant if it can be.
-    pub(crate) fn load(&self, environment: &Environment, facts: &Facts<'_>) {
-        let is_unopened = |inner: &Inner| {
-            matches!(
-                inner.state,
-                State::Unopened {
-                    needs_actor: false,
-                    ..
-                }
-            )
-        };
-        let Some(queue) = Some(self.lock())
-            .filter(|inner| is_unopened(inner))
-            .map(|inner| inner.queue.clone())
-        else {
+    /// Whether the sweep should start the actor of an unopened replica that cannot be dormant.
+    fn should_open_now(
+        &self,
+        queue: &Queue,
+        environment: &Environment,
+        facts: &ClusterFacts<'_>,
+    ) -> bool {
+        let io = &environment.io;
+        let is_being_added = queue.moves().is_some() && !queue.founders().contains(&io.node);
+        // The leader itself wakes a new replica that it is about to add.
+        let waits_for_leader = is_being_added && matches!(io.stored(self.group), Ok(None));
+        facts.reaches_majority(queue.replicas()) && !waits_for_leader
+    }
+
+    /// Starts, changes or ends this node's statistics for the dormant queue, if its [`Listing`] has
+    /// to change. `record` is a copy, because the report may wait for the disk.
+    fn update_listing(
+        &self,
+        record: &Dormant,
+        queue: &Arc<Queue>,
+        environment: &Environment,
+        facts: &ClusterFacts<'_>,
+    ) {
+        let listing = record.wanted_listing(queue, facts);
+        if listing == record.listing {
             return;
+        }
+        let report = contain(|| record.report(listing, queue, environment)).unwrap_or_default();
+
+        // If the replica has been awake meanwhile, the sweep is about to visit it again.
+        let this_node = environment.io.node;
+        if let State::Dormant(current, _) = &mut self.inner.lock().state
+            && current.digest(this_node, queue) == record.digest(this_node, queue)
+        {
+            current.listing = listing;
+            let statistics = environment.directory.statistics();
+            statistics.list_dormant(queue, report);
+        }
+    }
+
+    /// Reads an unopened replica from the store, and leaves it dormant if it can be.
+    pub(crate) fn load(&self, environment: &Environment, facts: &ClusterFacts<'_>) {
+        let inner = self.inner.lock();
+        if !inner.awaits_loading() {
+            return;
+        }
+        let queue = inner.queue.clone();
+        drop(inner);
+
+        // After a panic or an error the replica gets an actor, which meets it again and handles it.
+        let record = contain(|| QueueReplica::load(&queue, environment, facts)).unwrap_or(None);
+
+        let mut inner = self.inner.lock();
+        if !inner.awaits_loading() || inner.queue.skipped_entries != queue.skipped_entries {
+            return;
+        }
+        if let Some(record) = record {
+            inner.state = State::Dormant(Box::new(record), None);
+        } else if let State::Unopened { needs_actor, .. } = &mut inner.state {
+            *needs_actor = true;
+        }
+    }
+
+    /// The digest to send to `peer`. `None` unless the replica is dormant and does not know that
+    /// the peer has the same log.
+    pub(crate) fn digest_for(&self, peer: NodeId, this_node: NodeId) -> Option<Digest> {
+        let inner = self.inner.lock();
+        let State::Dormant(record, _) = &inner.state else {
+            return None;
         };
-        // The actor meets the same panic or error, and deals with it.
-        let record = contain(|| QueueReplica::load(&queue, environment, facts))
-            .ok()
-            .flatten();
-        let mut inner = self.lock();
-        if is_unopened(&inner) && inner.queue.skipped_entries == queue.skipped_entries {
-            match (record, &mut inner.state) {
-                (None, State::Unopened { needs_actor, .. }) => *needs_actor = true,
-                (record, state) => {
-                    *state = State::Dormant(Box::new(record.expect("it is unopened")), None)
-                }
-            }
+        if record.group.is_level(peer) {
+            return None;
         }
+        Some(record.digest(this_node, &inner.queue))
     }
 
-    /// The digest that a dormant replica sends to a peer, if it doubts that one.
-    pub(crate) fn digest_for(&self, peer: NodeId, own: NodeId) -> Option<Digest> {
-        match &*self.lock() {
-            Inner {
-                queue,
-                state: State::Dormant(record, _),
-            } if !record.group.has_same_log(peer) => Some(record.digest(own, queue)),
-            _ => None,
-        }
-    }
-
-    /// Takes note of a peer's digest. Returns a dormant replica's own; one that is awake answers by
-    /// itself.
+    /// Compares the replica with a peer's digest. Returns the replica's own digest if it is
+    /// dormant. An awake replica answers the peer itself, unless the peer's digest is an answer
+    /// already.
     pub(crate) fn compare(
         &self,
-        (own, peer): (NodeId, NodeId),
+        this_node: NodeId,
+        peer: NodeId,
         digest: Digest,
         is_answer: bool,
-        facts: &Facts<'_>,
+        facts: &ClusterFacts<'_>,
     ) -> Option<Digest> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let Inner { queue, state } = &mut *inner;
         match state {
             State::Dormant(record, _) => {
                 record.refresh(queue, facts);
-                record.is_behind |= record.group.compare(peer, &digest);
-                return Some(record.digest(own, queue));
+                let is_peer_ahead = record.group.compare(peer, &digest);
+                if is_peer_ahead {
+                    record.is_behind = true;
+                }
+                return Some(record.digest(this_node, queue));
             }
-            State::Unopened { has_messages, .. } => *has_messages |= digest.has_messages,
-            // If this is refused, the peer asks again.
+            State::Unopened { has_messages, .. } => {
+                if digest.has_messages {
+                    *has_messages = true;
+                }
+            }
             State::Awake { .. } if !is_answer => {
-                _ = inner.pass(Inbound::Compare(peer, digest), false)
+                // If the mailbox refuses this, the peer asks again.
+                let _ = inner.send_to_actor(Inbound::Compare(peer, digest), SendMode::Offer);
             }
             State::Awake { .. } | State::Gone => {}
         }
@@ -442,10 +525,11 @@ impl Handle {
         environment: &Arc<Environment>,
         in_detail: bool,
         answer: oneshot::Sender<Replica>,
-        facts: &Facts<'_>,
+        facts: &ClusterFacts<'_>,
     ) {
         self.load(environment, facts);
-        let mut inner = self.lock();
+
+        let mut inner = self.inner.lock();
         let Inner { queue, state } = &mut *inner;
         match state {
             State::Dormant(record, _) => {
@@ -453,58 +537,70 @@ impl Handle {
                 let record = Dormant::clone(record);
                 let queue = queue.clone();
                 drop(inner);
-                if let Ok(described) =
-                    contain(|| record.describe(&queue, environment, in_detail, facts))
-                {
-                    drop(answer.send(described));
+
+                let result = contain(|| record.describe(&queue, environment, in_detail, facts));
+                if let Ok(description) = result {
+                    let _ = answer.send(description);
                 }
             }
             State::Unopened { .. } if facts.reaches_majority(queue.replicas()) => {
-                drop(answer.send(Replica::opening(self.group, environment.io.node)));
+                let _ = answer.send(Replica::opening(self.group, environment.io.node));
             }
-            // Without a majority the sweep never wakes it, and an operator may need to know what it
-            // has.
-            _ => {
-                self.start(&mut inner, environment, false);
-                let _ = inner.pass(Inbound::Describe { in_detail, answer }, true);
+            // Without a majority the sweep never opens the replica, but an operator may need to
+            // know what it holds. So its actor answers.
+            State::Unopened { .. } | State::Awake { .. } | State::Gone => {
+                let may_campaign = false;
+                self.start_actor(&mut inner, environment, may_campaign);
+                let question = Inbound::Describe { in_detail, answer };
+                let _ = inner.send_to_actor(question, SendMode::Force);
             }
         }
     }
 
-    /// For a simulation's checks: the replica as it would wake. It must not be given any message.
+    /// Returns a copy of a dormant replica as it would wake, for a simulation's checks. The copy
+    /// must not be given any message.
     pub fn peek(&self, now_ms: u64) -> Option<QueueReplica> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let environment = self.environment.upgrade()?;
         let State::Dormant(record, _) = &inner.state else {
             return None;
         };
+
         let waking = Waking {
             record: record.clone(),
             leftovers: None,
             may_campaign: false,
         };
-        let facts = Facts::new(&environment, now_ms);
-        Some(
-            QueueReplica::resume(inner.queue.clone(), &environment, waking, &facts)
-                .ok()?
-                .0,
-        )
+        let facts = ClusterFacts::new(&environment, now_ms);
+        let queue = inner.queue.clone();
+        let (replica, _) = QueueReplica::resume(queue, &environment, waking, &facts).ok()?;
+        Some(replica)
     }
 
-    /// Whether this node reports for the queue, while it is dormant.
+    /// Whether the replica is dormant, and this node reports the queue's statistics.
     pub fn is_listed(&self) -> bool {
-        matches!(&self.lock().state, State::Dormant(record, _) if record.listing != Listing::None)
+        match &self.inner.lock().state {
+            State::Dormant(record, _) => record.listing != Listing::None,
+            State::Unopened { .. } | State::Awake { .. } | State::Gone => false,
+        }
     }
 }
 
 impl Inner {
-    fn pass(&mut self, message: Inbound, is_forced: bool) -> Result<(), Refused> {
+    /// Whether the replica is unopened, and the sweep has not tried to load it yet.
+    fn awaits_loading(&self) -> bool {
+        matches!(self.state, State::Unopened { needs_actor, .. } if !needs_actor)
+    }
+
+    /// Passes a message to the replica's actor and counts it. Fails if there is no actor, or if its
+    /// mailbox refuses the message.
+    fn send_to_actor(&mut self, message: Inbound, mode: SendMode) -> Result<(), Refused> {
         let State::Awake { mailbox, sent } = &mut self.state else {
             return Err(Refused::Closed);
         };
-        match is_forced {
-            true => mailbox.force_send(message),
-            false => mailbox.offer(message)?,
+        match mode {
+            SendMode::Force => mailbox.force_send(message),
+            SendMode::Offer => mailbox.offer(message)?,
         }
         *sent += 1;
         Ok(())
@@ -513,12 +609,12 @@ impl Inner {
 
 impl Mailbox<Inbound> for Handle {
     fn offer(&self, message: Inbound) -> Result<(), Refused> {
-        self.send(message, false)
+        self.send(message, SendMode::Offer)
     }
 
     fn force_send(&self, message: Inbound) {
-        // It is only refused if the replica is gone.
-        let _ = self.send(message, true);
+        // A forced message is only refused if the replica is gone.
+        let _ = self.send(message, SendMode::Force);
     }
 }
 

@@ -17,16 +17,26 @@ use super::transient::FanOut;
 /// A state machine, and what its leader does besides applying it.
 #[derive(Clone, Copy)]
 pub struct MachineKind {
-    /// For a protocol's machine: what the names of its queues begin with.
+    /// The machine's name. The names of a protocol's queues begin with the name of their machine.
     pub name: &'static str,
+    /// Creates an empty machine.
     pub machine: fn(Config) -> AnyMachine,
-    /// For a replica.
+    /// Creates the driver for a replica of the machine.
     pub driver: fn() -> Box<dyn Driver>,
-    /// For an inbox.
+    /// Creates what passes an inbox's messages on to sessions. `None` unless the machine is an
+    /// inbox.
     pub fan_out: Option<NewFanOut>,
 }
 
 type NewFanOut = fn(Arc<Queue>, Arc<Directory>, MetadataClient) -> Box<dyn FanOut>;
+
+/// A queue belongs to a protocol that this node was built without.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("this node has no machine for '{queue}': start a build that has its protocol")]
+pub struct UnknownMachine {
+    /// The name of the queue.
+    pub queue: String,
+}
 
 const QUEUE: MachineKind = MachineKind {
     name: "queue",
@@ -47,42 +57,48 @@ const STREAM: MachineKind = MachineKind {
 pub struct Kinds(pub Arc<[MachineKind]>);
 
 impl Kinds {
-    /// The queue's machine, or why this node cannot run it.
-    pub fn of(&self, queue: &Queue) -> Result<MachineKind, String> {
-        if is_of_protocol(queue) {
-            self.named(&queue.name)
+    /// The kind of machine that runs a queue.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the queue belongs to a protocol that this node was built without.
+    pub fn for_queue(&self, queue: &Queue) -> Result<MachineKind, UnknownMachine> {
+        if belongs_to_protocol(queue) {
+            self.for_protocol_queue(&queue.name)
+        } else if queue.kind == Kind::Stream {
+            Ok(STREAM)
         } else {
-            Ok(if queue.kind == Kind::Stream {
-                STREAM
-            } else {
-                QUEUE
-            })
+            Ok(QUEUE)
         }
     }
 
-    /// The machine of a protocol's queue with this name, or why this node cannot run it.
-    pub fn named(&self, name: &str) -> Result<MachineKind, String> {
-        let found = self
-            .0
-            .iter()
-            .find(|kind| name.starts_with(kind.name))
-            .copied();
-        found.ok_or_else(|| {
-            format!("this node has no machine for '{name}': start a build that has its protocol")
-        })
+    /// The kind of machine that runs a protocol's store or inbox with this name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this node was built without that protocol.
+    pub fn for_protocol_queue(&self, name: &str) -> Result<MachineKind, UnknownMachine> {
+        let Self(kinds) = self;
+        match kinds.iter().find(|kind| name.starts_with(kind.name)) {
+            Some(kind) => Ok(*kind),
+            None => Err(UnknownMachine {
+                queue: name.to_owned(),
+            }),
+        }
     }
 }
 
-pub(super) fn is_of_protocol(queue: &Queue) -> bool {
+/// Whether the queue is a protocol's store or inbox, and so runs that protocol's machine.
+pub(super) fn belongs_to_protocol(queue: &Queue) -> bool {
     queue.purpose == Purpose::Store || queue.is_inbox()
 }
 
 impl MachineKind {
-    /// An empty machine for the queue.
+    /// Creates an empty machine with the settings that the queue was declared with.
     pub fn new_machine(&self, queue: &Queue, directory: &Directory) -> AnyMachine {
         (self.machine)(Config {
             bounds: directory.bounds(),
-            ..super::declared(queue)
+            ..super::declared_config(queue)
         })
     }
 }

@@ -33,9 +33,11 @@ const EVENTS_BYTES_MAX: usize = 1 << 20;
 /// The size of a burst of deliveries to sessions of this node.
 const LOCAL_BURST_BYTES: usize = 4 << 20;
 
+/// What a queue has to send to its sessions: confirms, replies and deliveries.
 pub(super) struct Outbox {
     group: GroupId,
     directory: Arc<Directory>,
+    /// The events that each session gets with the next flush.
     buffers: FxHashMap<SessionId, Buffer>,
     /// Encoded messages that a full peer link has refused, by node, in order.
     stalled: FxHashMap<NodeId, Vec<Envelope>>,
@@ -44,27 +46,42 @@ pub(super) struct Outbox {
     deferred: FxHashMap<NodeId, VecDeque<Deferred>>,
     /// The number of deferred effects for each session that has any.
     deferred_counts: FxHashMap<SessionId, usize>,
-    /// Whether the answer to a basic.get may be among them without its message.
+    /// Whether the deferred effects may include the answer to a basic.get without its message.
     may_have_unread_get: bool,
     /// The size of the current burst of deliveries to sessions of this node.
     local_bytes: usize,
     /// Set while this replica leads: its recovery epoch and term.
     leader_epoch: Option<LeaderEpoch>,
     /// Nodes that were not told that this replica leads, because their peer links were full.
-    uninformed: BTreeSet<NodeId>,
+    uninformed_nodes: BTreeSet<NodeId>,
     /// Whether the queue's state machine has ended.
     has_ended: bool,
     /// The number of messages delivered to consumers of a stream since this replica started.
     pub(super) stream_deliveries: u64,
-    /// See [`Events::credit`].
+    /// How many bytes each session may have unapplied. Sent with all events, as
+    /// [`Events::credit`].
     pub(super) credit: u32,
-    /// See [`Events::recovery_epoch`].
+    /// The number of the group's latest forced recovery. Sent with all events, as
+    /// [`Events::recovery_epoch`].
     pub(super) recovery_epoch: u64,
 }
 
 /// The result of reading a message: `None` if it is gone, and pending while it is being fetched.
 type Payload = Poll<Option<Bytes>>;
 
+/// The consumer id in a delivery that answers a basic.get.
+const GET_CONSUMER: u32 = 0;
+
+/// When the message of a delivery that has to wait is read from the log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadTime {
+    /// At once, because the log may no longer have the message later.
+    Now,
+    /// Only when the delivery is sent, which saves memory.
+    WhenSent,
+}
+
+/// An effect that waits for room on a peer link, or for its message to be fetched.
 struct Deferred {
     effect: Effect,
     term: u64,
@@ -74,17 +91,22 @@ struct Deferred {
 }
 
 impl Deferred {
+    /// Whether this answers a basic.get, and its message has not been read yet.
     fn is_unread_get(&self) -> bool {
-        self.payload.is_none() && matches!(self.effect, Effect::Deliver { consumer: 0, .. })
+        let is_get =
+            matches!(self.effect, Effect::Deliver { consumer, .. } if consumer == GET_CONSUMER);
+        is_get && self.payload.is_none()
     }
 }
 
+/// The events that are collected for one session.
 #[derive(Default)]
 struct Buffer {
     events: Events,
+    /// The size of the payloads in `events`.
     bytes: usize,
-    /// Whether nothing was added since the previous part was sent. An empty message would report a
-    /// gap.
+    /// Whether nothing was added since the previous part was sent. The buffer is then not sent,
+    /// because an empty message would report a gap.
     is_empty: bool,
 }
 
@@ -100,7 +122,7 @@ impl Outbox {
             may_have_unread_get: false,
             local_bytes: 0,
             leader_epoch: None,
-            uninformed: BTreeSet::new(),
+            uninformed_nodes: BTreeSet::new(),
             has_ended: false,
             stream_deliveries: 0,
             credit: 0,
@@ -111,15 +133,15 @@ impl Outbox {
     /// Must be called when this replica becomes the leader. Announces that to all other nodes.
     pub(super) fn start_leading(&mut self, leader_epoch: LeaderEpoch) {
         self.leader_epoch = Some(leader_epoch);
-        let own = self.directory.node();
+        let this_node = self.directory.node();
         self.directory
-            .leader_is(self.group, leader_epoch, Some(own));
+            .leader_is(self.group, leader_epoch, Some(this_node));
         for peer in self.directory.peers() {
             self.announce_to(peer);
         }
     }
 
-    /// Must be called when a leader wakes.
+    /// Must be called when a dormant leader wakes. The other nodes know already that it leads.
     pub(super) fn resume_leading(&mut self, leader_epoch: LeaderEpoch) {
         self.leader_epoch = Some(leader_epoch);
     }
@@ -129,19 +151,20 @@ impl Outbox {
         let Some(leader_epoch) = self.leader_epoch else {
             return;
         };
-        if self.directory.tell_leader(node, self.group, leader_epoch) {
-            self.uninformed.remove(&node);
+        let is_sent = self.directory.tell_leader(node, self.group, leader_epoch);
+        if is_sent {
+            self.uninformed_nodes.remove(&node);
         } else {
-            self.uninformed.insert(node);
+            self.uninformed_nodes.insert(node);
         }
     }
 
-    /// Adds an effect for its session. `payload` reads a message from the log.
+    /// Adds an effect of the state machine for its session. `read` reads a message from the log.
     pub(super) fn add<P: Into<Payload>>(
         &mut self,
         effect: Effect,
         term: u64,
-        payload: impl FnOnce(LogRef) -> P,
+        read: impl FnOnce(LogRef) -> P,
     ) {
         match effect {
             Effect::SessionEnded { session } => {
@@ -151,68 +174,77 @@ impl Outbox {
                 self.directory.end_applied(self.group, session);
             }
             Effect::QueueEnded => self.has_ended = true,
-            _ => {
-                // A transient queue may delete the message of a basic.get right afterwards, so it
-                // is read now if possible.
-                let is_kept = matches!(effect, Effect::Deliver { consumer: 1.., .. });
-                self.add_to_session(effect, term, is_kept, payload);
+            Effect::Deliver { consumer, .. } if consumer != GET_CONSUMER => {
+                self.add_to_session(effect, term, ReadTime::WhenSent, read);
             }
+            // A transient queue may delete the message of a basic.get right afterwards, so it is
+            // read now if possible.
+            _ => self.add_to_session(effect, term, ReadTime::Now, read),
         }
     }
 
     /// Adds a delivery that is repeated after a resync. The message is unacked, so it stays in the
-    /// log.
+    /// log. `read` reads it from there.
     pub(super) fn add_redelivery<P: Into<Payload>>(
         &mut self,
         effect: Effect,
         term: u64,
-        payload: impl FnOnce(LogRef) -> P,
+        read: impl FnOnce(LogRef) -> P,
     ) {
-        self.add_to_session(effect, term, true, payload);
+        self.add_to_session(effect, term, ReadTime::WhenSent, read);
     }
 
     /// Adds the delivery of a message whose publish is not committed.
     pub(super) fn add_speculative(&mut self, effect: Effect, term: u64, payload: Bytes) {
-        self.add_to_session(effect, term, false, |_| Some(payload));
+        self.add_to_session(effect, term, ReadTime::Now, |_| Some(payload));
     }
 
-    /// Buffers an effect for its session, or defers it if the session's node must wait. `is_kept`
-    /// says whether the message will still be in the log later.
+    /// Buffers an effect for its session. Defers it instead if the session's node must wait, or if
+    /// its message is being fetched.
     fn add_to_session<P: Into<Payload>>(
         &mut self,
         effect: Effect,
         term: u64,
-        is_kept: bool,
-        payload: impl FnOnce(LogRef) -> P,
+        read_time: ReadTime,
+        read: impl FnOnce(LogRef) -> P,
     ) {
         let Some(session) = effect.session() else {
             return;
         };
-        let must_wait = self.must_wait(session, &effect);
-        let log_ref = effect.log_ref().filter(|_| !(must_wait && is_kept));
-        let (payload, must_wait) = match log_ref.map(|at| payload(at).into()) {
-            // A leader that applies its log again after a restart repeats deliveries of messages
-            // that are long gone. `payload` has reported any other reason.
-            Some(Poll::Ready(None)) => return,
-            Some(Poll::Ready(payload)) => (payload, must_wait),
-            Some(Poll::Pending) => (None, true),
-            None => (None, must_wait),
-        };
+        let mut must_wait = self.must_wait(session, &effect);
+
+        let mut payload = None;
+        let reads_now = !must_wait || read_time == ReadTime::Now;
+        if reads_now && let Some(log_ref) = effect.log_ref() {
+            match read(log_ref).into() {
+                // A leader that applies its log again after a restart repeats deliveries of
+                // messages that are long gone. `read` has reported any other reason.
+                Poll::Ready(None) => return,
+                Poll::Ready(Some(message)) => payload = Some(message),
+                Poll::Pending => must_wait = true,
+            }
+        }
+
         if must_wait {
-            *self.deferred_counts.entry(session).or_default() += 1;
             let deferred = Deferred {
                 effect,
                 term,
                 payload,
             };
-            self.may_have_unread_get |= deferred.is_unread_get();
-            self.deferred
-                .entry(session.node)
-                .or_default()
-                .push_back(deferred);
+            self.defer(session, deferred);
         } else {
             self.add_to_buffer(session, effect, term, payload.unwrap_or_default());
         }
+    }
+
+    /// Puts an effect behind the others that wait for the node of `session`.
+    fn defer(&mut self, session: SessionId, deferred: Deferred) {
+        *self.deferred_counts.entry(session).or_default() += 1;
+        if deferred.is_unread_get() {
+            self.may_have_unread_get = true;
+        }
+        let waiting = self.deferred.entry(session.node).or_default();
+        waiting.push_back(deferred);
     }
 
     /// Adds a delivery from a stream. It is never deferred, because nothing is read for nodes whose
@@ -223,36 +255,48 @@ impl Outbox {
         }
     }
 
+    /// Adds an effect to its session's buffer, and sends the buffer at once if it is then too
+    /// large.
     fn add_to_buffer(&mut self, session: SessionId, effect: Effect, term: u64, payload: Bytes) {
         let bytes = payload.len();
         if session.node == self.directory.node() {
             self.local_bytes += bytes;
         }
-        let buffer = self.buffer_of(session, term);
+        let buffer = self.buffer_for(session, term);
         effect.add_to(&mut buffer.events, payload);
         buffer.bytes += bytes;
-        buffer.is_empty = buffer.bytes > EVENTS_BYTES_MAX;
-        if buffer.is_empty {
-            buffer.bytes = 0;
-            let next = Events {
-                group: buffer.events.group,
-                recovery_epoch: buffer.events.recovery_epoch,
-                term,
-                applied: buffer.events.applied,
-                ..Events::default()
-            };
-            let full = std::mem::replace(&mut buffer.events, next);
-            self.send(session, full);
+        buffer.is_empty = false;
+        if buffer.bytes <= EVENTS_BYTES_MAX {
+            return;
         }
+
+        let next_part = Events {
+            group: buffer.events.group,
+            recovery_epoch: buffer.events.recovery_epoch,
+            term,
+            applied: buffer.events.applied,
+            ..Events::default()
+        };
+        let full_part = std::mem::replace(&mut buffer.events, next_part);
+        buffer.bytes = 0;
+        buffer.is_empty = true;
+        self.send(session, full_part);
     }
 
-    /// Whether the effect must wait behind earlier ones.
+    /// Whether an effect for `session` has to be deferred. A delivery waits behind all deferred
+    /// effects for the session's node, and any other effect only behind those for the session.
     fn must_wait(&self, session: SessionId, effect: &Effect) -> bool {
-        self.is_full(session.node)
-            || (self.deferred.contains_key(&session.node)
-                && (effect.log_ref().is_some() || self.deferred_counts.contains_key(&session)))
+        if self.is_full(session.node) {
+            return true;
+        }
+        if !self.deferred.contains_key(&session.node) {
+            return false;
+        }
+        effect.log_ref().is_some() || self.deferred_counts.contains_key(&session)
     }
 
+    /// Whether `node` can take nothing now: its peer link is full, or it is this node and has just
+    /// had a burst.
     fn is_full(&self, node: NodeId) -> bool {
         self.stalled.contains_key(&node) || (self.is_pausing() && node == self.directory.node())
     }
@@ -270,12 +314,11 @@ impl Outbox {
 
     /// Whether the answer to a basic.get waits for its message to be fetched.
     pub(super) fn has_unread_get(&mut self) -> bool {
-        self.may_have_unread_get = self.may_have_unread_get
-            && self
-                .deferred
-                .values()
-                .flatten()
-                .any(Deferred::is_unread_get);
+        // The flag saves the search in the usual case.
+        if self.may_have_unread_get {
+            let mut all_deferred = self.deferred.values().flatten();
+            self.may_have_unread_get = all_deferred.any(Deferred::is_unread_get);
+        }
         self.may_have_unread_get
     }
 
@@ -285,51 +328,63 @@ impl Outbox {
     }
 
     /// Adds the deferred effects for peer links that have room again, until these are full or a
-    /// message is being fetched. `payload` reads a message from the log.
-    pub(super) fn send_deferred<P: Into<Payload>>(&mut self, mut payload: impl FnMut(LogRef) -> P) {
-        for (node, mut deferred) in std::mem::take(&mut self.deferred) {
-            let mut bytes = 0;
-            while !self.is_full(node)
-                && let Some(mut next) = deferred.pop_front()
-            {
-                let Some(session) = next.effect.session() else {
-                    continue;
-                };
-                let read = match (next.payload.take(), next.effect.log_ref()) {
-                    (None, Some(at)) => payload(at).into(),
-                    (kept, _) => Poll::Ready(Some(kept.unwrap_or_default())),
-                };
-                let Poll::Ready(message) = read else {
-                    deferred.push_front(next);
-                    break;
-                };
-                uncount(&mut self.deferred_counts, session);
-                // If the message is no longer in the log, the delivery was settled or requeued in
-                // the meantime.
-                if let Some(message) = message {
-                    bytes += message.len();
-                    self.add_to_buffer(session, next.effect, next.term, message);
-                }
-                // Flush regularly, so that the loop stops reading messages from the log soon after
-                // the peer link is full again.
-                if bytes > EVENTS_BYTES_MAX {
-                    bytes = 0;
-                    self.send_to_node(node);
-                }
-            }
-            if !deferred.is_empty() {
-                self.deferred.insert(node, deferred);
+    /// message is being fetched. `read` reads a message from the log.
+    pub(super) fn send_deferred<P: Into<Payload>>(&mut self, mut read: impl FnMut(LogRef) -> P) {
+        for (node, mut waiting) in std::mem::take(&mut self.deferred) {
+            self.send_deferred_to(node, &mut waiting, &mut read);
+            if !waiting.is_empty() {
+                self.deferred.insert(node, waiting);
             }
         }
     }
 
-    /// Sends the collected messages for all sessions of a node.
-    fn send_to_node(&mut self, node: NodeId) {
-        let of_node = self.buffers.extract_if(|session, _| session.node == node);
-        for (session, buffer) in of_node
-            .filter(|(_, buffer)| !buffer.is_empty)
-            .collect::<Vec<_>>()
-        {
+    /// Moves effects from `waiting` into the buffers, until `node` is full or a message is being
+    /// fetched.
+    fn send_deferred_to<P: Into<Payload>>(
+        &mut self,
+        node: NodeId,
+        waiting: &mut VecDeque<Deferred>,
+        read: &mut impl FnMut(LogRef) -> P,
+    ) {
+        let mut unsent_bytes = 0;
+        while !self.is_full(node) {
+            let Some(mut next) = waiting.pop_front() else {
+                return;
+            };
+            let Some(session) = next.effect.session() else {
+                continue;
+            };
+            let payload = match (next.payload.take(), next.effect.log_ref()) {
+                (Some(message), _) => Poll::Ready(Some(message)),
+                (None, Some(log_ref)) => read(log_ref).into(),
+                (None, None) => Poll::Ready(Some(Bytes::new())),
+            };
+            let Poll::Ready(message) = payload else {
+                waiting.push_front(next);
+                return;
+            };
+
+            decrement_count(&mut self.deferred_counts, session);
+            // If the message is no longer in the log, the delivery was settled or requeued in the
+            // meantime.
+            if let Some(message) = message {
+                unsent_bytes += message.len();
+                self.add_to_buffer(session, next.effect, next.term, message);
+            }
+            // Flush regularly, so that the loop stops reading messages from the log soon after the
+            // peer link is full again.
+            if unsent_bytes > EVENTS_BYTES_MAX {
+                unsent_bytes = 0;
+                self.flush_node(node);
+            }
+        }
+    }
+
+    /// Sends the buffers of all sessions on `node`.
+    fn flush_node(&mut self, node: NodeId) {
+        let buffers = self.buffers.extract_if(|session, _| session.node == node);
+        let buffers: Vec<_> = buffers.filter(|(_, buffer)| !buffer.is_empty).collect();
+        for (session, buffer) in buffers {
             self.send(session, buffer.events);
         }
     }
@@ -337,37 +392,38 @@ impl Outbox {
     /// Must be called when a session asks for its deliveries again. Removes the deferred deliveries
     /// to the consumers that it names, because the resync repeats them.
     pub(super) fn on_resync(&mut self, request: &Resync) {
-        if self.deferred_counts.contains_key(&request.session()) {
-            let named: BTreeSet<u32> = request
-                .consumers
-                .iter()
-                .map(|asked| asked.consumer)
-                .chain([COPIES])
-                .collect();
-            self.drop_unread(|session, consumer, _| {
-                session == request.session() && named.contains(&consumer)
-            });
+        if !self.deferred_counts.contains_key(&request.session()) {
+            return;
         }
+        let requested = request.consumers.iter().map(|resync| resync.consumer);
+        let consumers: BTreeSet<u32> = requested.chain([COPIES]).collect();
+        self.drop_unread(|session, consumer, _| {
+            session == request.session() && consumers.contains(&consumer)
+        });
     }
 
-    /// Removes deferred deliveries whose messages were not read yet. `is_needless` gets the session
-    /// and the consumer.
+    /// Removes the deferred deliveries whose messages were not read yet, and for which
+    /// `is_needless` returns true. That gets the delivery's session, consumer and message.
     pub(super) fn drop_unread(&mut self, is_needless: impl Fn(SessionId, u32, LogRef) -> bool) {
-        self.deferred.retain(|_, of_node| {
-            of_node.retain(|deferred| match deferred.effect {
-                Effect::Deliver {
+        for waiting in self.deferred.values_mut() {
+            waiting.retain(|deferred| {
+                let Effect::Deliver {
                     session,
                     consumer,
                     log_ref,
                     ..
-                } if deferred.payload.is_none() && is_needless(session, consumer, log_ref) => {
-                    uncount(&mut self.deferred_counts, session);
-                    false
+                } = deferred.effect
+                else {
+                    return true;
+                };
+                if deferred.payload.is_some() || !is_needless(session, consumer, log_ref) {
+                    return true;
                 }
-                _ => true,
+                decrement_count(&mut self.deferred_counts, session);
+                false
             });
-            !of_node.is_empty()
-        });
+        }
+        self.deferred.retain(|_, waiting| !waiting.is_empty());
     }
 
     /// Must be called when this replica stops leading. The new leader sends everything that is
@@ -376,7 +432,7 @@ impl Outbox {
         self.deferred.clear();
         self.deferred_counts.clear();
         self.leader_epoch = None;
-        self.uninformed.clear();
+        self.uninformed_nodes.clear();
     }
 
     /// Drops what was collected since the last flush.
@@ -384,13 +440,12 @@ impl Outbox {
         self.buffers.clear();
     }
 
-    fn buffer_of(&mut self, session: SessionId, term: u64) -> &mut Buffer {
-        let group = self.group;
-        let recovery_epoch = self.recovery_epoch;
+    /// The buffer of `session`. If it has none, creates one for events of `term`.
+    fn buffer_for(&mut self, session: SessionId, term: u64) -> &mut Buffer {
         self.buffers.entry(session).or_insert_with(|| Buffer {
             events: Events {
-                group,
-                recovery_epoch,
+                group: self.group,
+                recovery_epoch: self.recovery_epoch,
                 term,
                 ..Events::default()
             },
@@ -403,32 +458,38 @@ impl Outbox {
         if !self.deferred.contains_key(&self.directory.node()) {
             self.end_pause();
         }
-        let mut gone = Vec::new();
+        let mut ended_sessions = Vec::new();
         for (session, buffer) in std::mem::take(&mut self.buffers) {
-            if !buffer.is_empty && !self.send(session, buffer.events) {
-                gone.push(session);
+            if buffer.is_empty {
+                continue;
+            }
+            let may_exist = self.send(session, buffer.events);
+            if !may_exist {
+                ended_sessions.push(session);
             }
         }
-        gone
+        ended_sessions
     }
 
+    /// Sends events to a session, or keeps them in `stalled` if its node's peer link is full.
+    /// Returns false if the session was on this node and no longer exists.
     fn send(&mut self, session: SessionId, mut events: Events) -> bool {
         if session == SessionId::SYSTEM {
             return true;
         }
         events.credit = self.credit;
         if session.node == self.directory.node() {
-            return session.incarnation == self.directory.incarnation()
-                && self.directory.session_events(session.id, events);
+            if session.incarnation != self.directory.incarnation() {
+                return false;
+            }
+            return self.directory.session_events(session.id, events);
         }
+
         let envelope = Directory::envelope(session, &events);
-        // Messages to the same node stay in order.
-        let refused = if self.stalled.contains_key(&session.node) {
-            Err(envelope)
-        } else {
-            self.directory.post_envelope(session.node, envelope)
-        };
-        if let Err(envelope) = refused {
+        if let Some(stalled) = self.stalled.get_mut(&session.node) {
+            // Messages to the same node stay in order.
+            stalled.push(envelope);
+        } else if let Err(envelope) = self.directory.post_envelope(session.node, envelope) {
             self.stalled.entry(session.node).or_default().push(envelope);
         }
         true
@@ -443,29 +504,28 @@ impl Outbox {
             && self.deferred.is_empty()
     }
 
-    /// The nodes for which messages are waiting because their peer links were full.
-    pub(super) fn stalled(&self) -> Vec<NodeId> {
-        self.stalled
-            .keys()
-            .chain(self.deferred.keys())
-            .copied()
-            .collect()
+    /// The nodes for which refused messages or deferred effects are waiting. A node can occur
+    /// twice.
+    pub(super) fn stalled_nodes(&self) -> Vec<NodeId> {
+        let nodes = self.stalled.keys().chain(self.deferred.keys());
+        nodes.copied().collect()
     }
 
     /// Must be called when a peer link has room again. Sends the messages that it had refused.
     pub(super) fn on_peer_link_writable(&mut self, node: NodeId) {
-        if self.uninformed.contains(&node) {
+        if self.uninformed_nodes.contains(&node) {
             self.announce_to(node);
         }
         let Some(stalled) = self.stalled.remove(&node) else {
             return;
         };
-        let mut rest = stalled.into_iter();
-        for envelope in rest.by_ref() {
-            if let Err(envelope) = self.directory.post_envelope(node, envelope) {
-                let mut left = vec![envelope];
-                left.extend(rest);
-                self.stalled.insert(node, left);
+
+        let mut remaining = stalled.into_iter();
+        while let Some(envelope) = remaining.next() {
+            if let Err(refused) = self.directory.post_envelope(node, envelope) {
+                let mut still_stalled = vec![refused];
+                still_stalled.extend(remaining);
+                self.stalled.insert(node, still_stalled);
                 return;
             }
         }
@@ -481,10 +541,14 @@ impl Outbox {
     }
 }
 
-fn uncount(counts: &mut FxHashMap<SessionId, usize>, session: SessionId) {
-    match counts.get_mut(&session) {
-        Some(count @ 2..) => *count -= 1,
-        _ => _ = counts.remove(&session),
+/// Subtracts one from a session's count, and removes a count that reaches zero.
+fn decrement_count(counts: &mut FxHashMap<SessionId, usize>, session: SessionId) {
+    if let Some(count) = counts.get_mut(&session)
+        && *count > 1
+    {
+        *count -= 1;
+    } else {
+        counts.remove(&session);
     }
 }
 

@@ -12,34 +12,40 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use warren_proto::record::{self, Command, SessionId};
 
-use super::credit::{BUDGET_BYTES, BatchId, id_of};
+use super::credit::{BUDGET_BYTES, BatchId, batch_id};
 
 /// How many publishes a throttled queue admits per millisecond. It cannot stop them: its dead
 /// letters may wait for a queue that is down, and a client's settlements may be behind its
 /// publishes on its socket.
 const THROTTLED_PER_MS: u64 = 10;
-/// So many batches of acknowledgements are worth an entry of their own. It is well below what a
-/// session may have in flight, for one queue and for all.
+/// The most batches of acknowledgements that are deferred. More are worth an entry of their own.
+/// The limit is well below what a session may have in flight, for one queue and for all.
 const DEFERRED_BATCHES_MAX: usize = 16;
 
+/// The batches that a leader has accepted and not put into a log entry yet.
 #[derive(Default)]
 pub(super) struct PendingBatches {
     /// The batches that go first: settlements, starts and ends of consumers, system commands.
     urgent: VecDeque<Bytes>,
     /// Publishes, and what their sessions have sent after them.
-    bulk: VecDeque<Bulk>,
+    bulk: VecDeque<BulkBatch>,
+    /// The size of all waiting batches.
     bytes: usize,
+    /// The batches that were dropped because their sessions have ended, until the caller takes
+    /// them.
     discarded: Vec<BatchId>,
-    /// How many more publishes were admitted while throttled than [`THROTTLED_PER_MS`] allows, and
-    /// the time of that count.
-    overdrawn: (u64, u64),
+    /// How many more publishes were admitted while throttled than [`THROTTLED_PER_MS`] allows.
+    throttle_debt: u64,
+    /// When `throttle_debt` was last updated.
+    throttle_debt_ms: u64,
 }
 
-struct Bulk {
+/// A batch that has publishes, or has to wait behind some.
+struct BulkBatch {
     batch: Bytes,
     session: SessionId,
     publishes: u32,
-    /// Whether it passes the throttle. Then the earlier batches of its session do too.
+    /// Whether the batch passes the throttle. Then the earlier batches of its session do too.
     is_exempt: bool,
 }
 
@@ -48,6 +54,7 @@ impl PendingBatches {
         self.urgent.is_empty() && self.bulk.is_empty()
     }
 
+    /// The size of all waiting batches.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -56,34 +63,40 @@ impl PendingBatches {
         *self = Self::default();
     }
 
+    /// Adds a batch. It overtakes the waiting publishes unless it depends on one of them.
     pub(super) fn push(&mut self, batch: Bytes) {
         self.bytes += batch.len();
         let record::BatchSummary { session, publishes } = record::peek(&batch);
         if session == SessionId::SYSTEM && self.bytes > BUDGET_BYTES {
             self.discard_ended(&batch);
         }
-        let reads_messages =
+
+        let needs_all_publishes =
             publishes == 0 && !self.bulk.is_empty() && record::reads_ready_messages(&batch);
-        if publishes > 0
-            || reads_messages
-            || self.has_bulk(session)
-            || self.ends_session_in_bulk(session, &batch)
-        {
-            let is_exempt = reads_messages || !record::may_be_throttled(&batch);
-            if is_exempt {
-                self.bulk.iter_mut().for_each(|earlier| {
-                    earlier.is_exempt |= reads_messages || earlier.session == session
-                });
-            }
-            self.bulk.push_back(Bulk {
-                batch,
-                session,
-                publishes,
-                is_exempt,
-            });
-        } else {
+        let is_bulk = publishes > 0
+            || needs_all_publishes
+            || self.has_bulk_from(session)
+            || self.ends_session_in_bulk(session, &batch);
+        if !is_bulk {
             self.urgent.push_back(batch);
+            return;
         }
+
+        let is_exempt = needs_all_publishes || !record::may_be_throttled(&batch);
+        if is_exempt {
+            // The throttle must not hold the batches that this one waits for either.
+            for earlier in &mut self.bulk {
+                if needs_all_publishes || earlier.session == session {
+                    earlier.is_exempt = true;
+                }
+            }
+        }
+        self.bulk.push_back(BulkBatch {
+            batch,
+            session,
+            publishes,
+            is_exempt,
+        });
     }
 
     /// Adds a system command that all waiting batches must follow.
@@ -92,23 +105,26 @@ impl PendingBatches {
         self.urgent.push_front(batch);
     }
 
-    /// Whether the batch ends a session that still has batches in `bulk`. If the end came first,
-    /// these batches would create the session again.
-    fn ends_session_in_bulk(&self, session: SessionId, batch: &Bytes) -> bool {
-        session == SessionId::SYSTEM && self.bulk.iter().any(|other| ends(batch, other.session))
+    /// Whether a batch from `sender` ends a session that still has batches in `bulk`. If the end
+    /// came first, these batches would create the session again.
+    fn ends_session_in_bulk(&self, sender: SessionId, batch: &Bytes) -> bool {
+        let mut waiting = self.bulk.iter();
+        sender == SessionId::SYSTEM && waiting.any(|other| ends_session(batch, other.session))
     }
 
-    /// Removes from `bulk` the batches of the sessions that `end` ends. Nothing of them is
+    /// Removes from `bulk` the batches of the sessions that `system_batch` ends. Nothing of them is
     /// confirmed, and no node's budget counts them any more, so clients that come and go could
     /// otherwise fill a leader that cannot keep up.
-    fn discard_ended(&mut self, end: &Bytes) {
-        self.bulk.retain(|Bulk { batch, session, .. }| {
-            let has_ended = *session != SessionId::SYSTEM && ends(end, *session);
-            if has_ended {
-                self.bytes -= batch.len();
-                self.discarded.extend(id_of(batch));
+    fn discard_ended(&mut self, system_batch: &Bytes) {
+        self.bulk.retain(|BulkBatch { batch, session, .. }| {
+            if *session == SessionId::SYSTEM || !ends_session(system_batch, *session) {
+                return true;
             }
-            !has_ended
+            self.bytes -= batch.len();
+            if let Some(id) = batch_id(batch) {
+                self.discarded.push(id);
+            }
+            false
         });
     }
 
@@ -119,33 +135,29 @@ impl PendingBatches {
 
     /// Whether a waiting command takes, removes or counts ready messages.
     pub(super) fn reads_ready_messages(&self) -> bool {
-        let mut all = self
-            .urgent
-            .iter()
-            .chain(self.bulk.iter().map(|bulk| &bulk.batch));
-        all.any(|batch| record::reads_ready_messages(batch))
+        let bulk_batches = self.bulk.iter().map(|bulk| &bulk.batch);
+        let mut all_batches = self.urgent.iter().chain(bulk_batches);
+        all_batches.any(|batch| record::reads_ready_messages(batch))
     }
 
     /// Whether a few acknowledgements wait, and nothing else.
     pub(super) fn has_only_acknowledgements(&self) -> bool {
-        self.bulk.is_empty()
-            && (1..=DEFERRED_BATCHES_MAX).contains(&self.urgent.len())
-            && self
-                .urgent
-                .iter()
-                .all(|batch| record::only_acknowledges(batch))
+        let are_few = (1..=DEFERRED_BATCHES_MAX).contains(&self.urgent.len());
+        let mut urgent = self.urgent.iter();
+        self.bulk.is_empty() && are_few && urgent.all(|batch| record::only_acknowledges(batch))
     }
 
-    /// Whether a session has sent this batch again while it waits.
+    /// Whether `batch` is a session's repeat of a batch that still waits in `bulk`.
     pub(super) fn has_copy_of(&self, batch: &[u8]) -> bool {
-        id_of(batch).is_some_and(|id| {
-            self.bulk
-                .iter()
-                .any(|other| other.session == id.0 && id_of(&other.batch) == Some(id))
-        })
+        let Some(id) = batch_id(batch) else {
+            return false;
+        };
+        self.bulk
+            .iter()
+            .any(|other| other.session == id.session && batch_id(&other.batch) == Some(id))
     }
 
-    fn has_bulk(&self, session: SessionId) -> bool {
+    fn has_bulk_from(&self, session: SessionId) -> bool {
         self.bulk.iter().any(|other| other.session == session)
     }
 
@@ -154,60 +166,77 @@ impl PendingBatches {
     pub(super) fn take_urgent(&mut self, bytes_max: usize) -> Vec<Bytes> {
         let mut entry = Vec::new();
         let mut bytes = 0;
-        while let Some(batch) = self.urgent.front()
-            && (bytes == 0 || bytes + batch.len() <= bytes_max)
+        while let Some(batch) = self
+            .urgent
+            .pop_front_if(|batch| fits(batch, bytes, bytes_max))
         {
             bytes += batch.len();
-            entry.extend(self.urgent.pop_front());
+            entry.push(batch);
         }
         self.bytes -= bytes;
         entry
     }
 
     /// Removes and returns the batches for the next entry: at most `bytes_max` bytes, but at least
-    /// one batch unless all are throttled publishes. `throttled_ms` is the time if publishes are to
-    /// be throttled.
+    /// one batch unless all are throttled publishes. `throttled_ms` is the current time if
+    /// publishes are to be throttled, and otherwise `None`.
     pub(super) fn take(&mut self, bytes_max: usize, throttled_ms: Option<u64>) -> Vec<Bytes> {
         let mut entry = self.take_urgent(bytes_max);
         let mut bytes: usize = entry.iter().map(Bytes::len).sum();
-        let (overdrawn, since_ms) = self.overdrawn;
-        let earned = |now_ms: u64| now_ms.abs_diff(since_ms).saturating_mul(THROTTLED_PER_MS);
-        let mut overdrawn =
-            throttled_ms.map_or(0, |now_ms| overdrawn.saturating_sub(earned(now_ms)));
-        // How many batches at the front the throttle holds.
-        let mut held = 0;
-        while let Some(next) = self.bulk.get(held)
-            && (bytes == 0 || bytes + next.batch.len() <= bytes_max)
+        self.update_throttle_debt(throttled_ms);
+
+        // The throttle holds the batches before this position.
+        let mut position = 0;
+        while let Some(next) = self.bulk.get(position)
+            && fits(&next.batch, bytes, bytes_max)
         {
-            if next.is_exempt || overdrawn < THROTTLED_PER_MS {
-                overdrawn += if throttled_ms.is_some() && !next.is_exempt {
-                    next.publishes.into()
-                } else {
-                    0
-                };
-                bytes += next.batch.len();
-                self.bytes -= next.batch.len();
-                entry.extend(self.bulk.remove(held).map(|taken| taken.batch));
-            } else {
-                held += 1;
+            if !next.is_exempt && self.throttle_debt >= THROTTLED_PER_MS {
+                position += 1;
+                continue;
             }
+            let next = self.bulk.remove(position).expect("the batch was just seen");
+            if throttled_ms.is_some() && !next.is_exempt {
+                self.throttle_debt += u64::from(next.publishes);
+            }
+            bytes += next.batch.len();
+            self.bytes -= next.batch.len();
+            entry.push(next.batch);
         }
+
         assert!(
             self.bytes == 0 || !self.is_empty(),
             "only waiting batches count as bytes"
         );
-        self.overdrawn = (overdrawn, throttled_ms.unwrap_or(0));
         entry
     }
 
-    /// Milliseconds until throttled publishes may go.
+    /// Reduces the throttle's debt by the publishes that the elapsed time allows. Clears it if
+    /// publishes are not throttled.
+    fn update_throttle_debt(&mut self, throttled_ms: Option<u64>) {
+        let Some(now_ms) = throttled_ms else {
+            self.throttle_debt = 0;
+            self.throttle_debt_ms = 0;
+            return;
+        };
+        let elapsed_ms = now_ms.abs_diff(self.throttle_debt_ms);
+        let allowed = elapsed_ms.saturating_mul(THROTTLED_PER_MS);
+        self.throttle_debt = self.throttle_debt.saturating_sub(allowed);
+        self.throttle_debt_ms = now_ms;
+    }
+
+    /// How many milliseconds to wait until the throttle admits more publishes. At least 1.
     pub(super) fn throttle_ms(&self) -> u64 {
-        (self.overdrawn.0 / THROTTLED_PER_MS).max(1)
+        (self.throttle_debt / THROTTLED_PER_MS).max(1)
     }
 }
 
+/// Whether `batch` may join an entry that has `entry_bytes` so far. The first batch always may.
+fn fits(batch: &Bytes, entry_bytes: usize, bytes_max: usize) -> bool {
+    entry_bytes == 0 || entry_bytes + batch.len() <= bytes_max
+}
+
 /// Whether a batch of system commands ends the session.
-fn ends(batch: &Bytes, session: SessionId) -> bool {
+fn ends_session(batch: &Bytes, session: SessionId) -> bool {
     let mut commands = record::batches(batch)
         .flatten()
         .flat_map(|batch| batch.commands().flatten());

@@ -9,6 +9,8 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 use warren_cluster::NodeId;
 use warren_machines::metadata::{Outcome, Queue};
 
+use super::schedule::earliest;
+
 /// After a node has come back, its queues wait this long before they transfer leadership to it.
 const SETTLE_MS: u64 = 2_000;
 /// Leader transfers of many queues for the same reason are spread over this time.
@@ -17,10 +19,13 @@ const SPREAD_MS: u64 = 3_000;
 const REQUESTED_SPREAD_MS: u64 = 300;
 /// How often to ask a node whether it has created its replica.
 const ASK_INTERVAL_MS: u64 = 200;
-/// The bounds for the interval at which to check whether the metadata group has answered a read.
-/// Between them, the interval is the time that the read has taken so far.
+/// The shortest interval at which to check whether the metadata group has answered a read. Above
+/// this, the interval is the time that the read has taken so far.
 const READ_POLL_MS: u64 = 20;
+/// The longest interval at which to check whether the metadata group has answered a read.
 const READ_POLL_MAX_MS: u64 = 1_000;
+/// The preferred leader of a queue that has none.
+const NO_PREFERRED_LEADER: NodeId = 0;
 /// A leader transfer that did not succeed is tried again after this time.
 const TRANSFER_RETRY_MS: u64 = 5_000;
 /// If leadership returns to a node within this time after the node transferred it away because of
@@ -35,9 +40,9 @@ pub(super) struct Voter {
     pub(super) is_up: bool,
     /// Whether the replica has caught up, so that it could lead at once.
     pub(super) has_caught_up: bool,
-    /// Whether the node hands its queues over: it is in maintenance mode, its clock is far off, or
-    /// its disk is sick.
-    pub(super) drains: bool,
+    /// Whether the node should lead only if no other can: it is in maintenance mode, its clock is
+    /// far off, or its disk is sick.
+    pub(super) avoids_leading: bool,
 }
 
 /// Why a leader transfer may be necessary, which determines how soon it happens.
@@ -52,8 +57,9 @@ pub(super) enum TransferReason {
 /// A linearizable read of the metadata, which a leader needs once in its term before it changes the
 /// group's members.
 ///
-/// Its node may lag behind the node of an earlier leader. With an outdated placement it would add
-/// replicas again that the earlier leader has removed, and that their nodes are about to delete.
+/// The leader's node may lag behind the node of an earlier leader. With an outdated placement it
+/// would add replicas again that the earlier leader has removed, and that their nodes are about to
+/// delete.
 #[derive(Debug, Default)]
 enum MetadataRead {
     #[default]
@@ -61,9 +67,17 @@ enum MetadataRead {
     Pending {
         answer: oneshot::Receiver<Outcome>,
         started_ms: u64,
+        /// When to check for the answer next.
         poll_ms: u64,
     },
     Done,
+}
+
+/// An attempt to hand the queue over because this node's clock is skewed.
+#[derive(Clone, Copy, Debug)]
+struct SkewTransfer {
+    term: u64,
+    at_ms: u64,
 }
 
 /// The membership changes and leader transfers that a queue still needs to reach its placement.
@@ -79,38 +93,37 @@ pub(super) struct PlacementPlan {
     created_replicas: BTreeMap<NodeId, u64>,
     /// When to ask again the nodes that have not reported creating their replicas.
     ask_ms: Option<u64>,
-    /// The term and the time of the last attempt to hand the queue over because of this node's
-    /// clock.
-    skew_transfer: Option<(u64, u64)>,
+    /// The last attempt to hand the queue over because of this node's clock.
+    skew_transfer: Option<SkewTransfer>,
 }
 
 impl PlacementPlan {
-    /// Must be called when the members or the leader may have to change: after a leader change or a
-    /// new placement decision, and when a node has come back. `drains` says whether this node hands
-    /// its queues over.
-    pub(super) fn changed(
+    /// Schedules a check of the group's members and of its leader. Must be called when they may
+    /// have to change: after a leader change or a new placement decision, and when a node has come
+    /// back. `avoids_leading` says whether this node hands its queues over.
+    pub(super) fn schedule_check(
         &mut self,
         queue: &Queue,
-        own: NodeId,
-        drains: bool,
+        this_node: NodeId,
+        avoids_leading: bool,
         reason: TransferReason,
         now_ms: u64,
     ) {
         self.needs_reconfiguration = true;
-        if !drains && [0, own].contains(&queue.preferred_leader()) {
+        let preferred = queue.preferred_leader();
+        let prefers_other_node = preferred != NO_PREFERRED_LEADER && preferred != this_node;
+        if !avoids_leading && !prefers_other_node {
             return;
         }
-        // The delay depends on the queue, so that not all queues elect a leader at the same time.
-        let spread = queue.group.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        let at_ms = match reason {
-            TransferReason::Requested => now_ms + spread % REQUESTED_SPREAD_MS,
-            TransferReason::Automatic if drains => now_ms + spread % REQUESTED_SPREAD_MS,
-            TransferReason::Automatic => now_ms + SETTLE_MS + spread % SPREAD_MS,
+
+        // The delay is a hash of the group, so that not all queues elect a leader at the same time.
+        let hash = queue.group.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        let delay_ms = match reason {
+            TransferReason::Requested => hash % REQUESTED_SPREAD_MS,
+            TransferReason::Automatic if avoids_leading => hash % REQUESTED_SPREAD_MS,
+            TransferReason::Automatic => SETTLE_MS + hash % SPREAD_MS,
         };
-        self.transfer_check_ms = Some(
-            self.transfer_check_ms
-                .map_or(at_ms, |known| known.min(at_ms)),
-        );
+        self.transfer_check_ms = earliest([self.transfer_check_ms, Some(now_ms + delay_ms)]);
     }
 
     /// Must be called when this replica becomes the leader.
@@ -125,48 +138,54 @@ impl PlacementPlan {
         start_read: impl FnOnce() -> oneshot::Receiver<Outcome>,
         now_ms: u64,
     ) -> bool {
-        let result = match &mut self.metadata_read {
+        match &mut self.metadata_read {
             MetadataRead::Done => return true,
-            MetadataRead::NotStarted => Err(TryRecvError::Closed),
+            MetadataRead::NotStarted => {}
             MetadataRead::Pending {
                 answer,
                 started_ms,
                 poll_ms,
-            } => {
-                if *poll_ms <= now_ms {
-                    *poll_ms = now_ms
-                        + now_ms
-                            .saturating_sub(*started_ms)
-                            .clamp(READ_POLL_MS, READ_POLL_MAX_MS);
+            } => match answer.try_recv() {
+                Ok(_) => {
+                    self.metadata_read = MetadataRead::Done;
+                    return true;
                 }
-                answer.try_recv()
-            }
-        };
-        match result {
-            Ok(_) => self.metadata_read = MetadataRead::Done,
-            Err(TryRecvError::Empty) => {}
-            Err(TryRecvError::Closed) => {
-                self.metadata_read = MetadataRead::Pending {
-                    answer: start_read(),
-                    started_ms: now_ms,
-                    poll_ms: now_ms + READ_POLL_MS,
-                };
-            }
+                Err(TryRecvError::Empty) => {
+                    if *poll_ms <= now_ms {
+                        let waited_ms = now_ms.saturating_sub(*started_ms);
+                        *poll_ms = now_ms + waited_ms.clamp(READ_POLL_MS, READ_POLL_MAX_MS);
+                    }
+                    return false;
+                }
+                // The read has timed out, and is started again.
+                Err(TryRecvError::Closed) => {}
+            },
         }
-        matches!(self.metadata_read, MetadataRead::Done)
+
+        self.metadata_read = MetadataRead::Pending {
+            answer: start_read(),
+            started_ms: now_ms,
+            poll_ms: now_ms + READ_POLL_MS,
+        };
+        false
     }
 
     /// Records an attempt to hand the queue over because of this node's clock.
     pub(super) fn record_skew_transfer(&mut self, term: u64, now_ms: u64) {
-        self.skew_transfer = Some((term, now_ms));
+        self.skew_transfer = Some(SkewTransfer {
+            term,
+            at_ms: now_ms,
+        });
     }
 
     /// Whether this node leads again soon after it handed the queue over because of clock skew.
     /// Each node judges the clocks alone, so the others may not see it as skewed, and would hand
     /// the queue back every time.
     pub(super) fn was_handed_back(&self, term: u64, now_ms: u64) -> bool {
-        self.skew_transfer
-            .is_some_and(|(before, at_ms)| before != term && now_ms < at_ms + HANDED_BACK_MS)
+        let Some(transfer) = self.skew_transfer else {
+            return false;
+        };
+        transfer.term != term && now_ms < transfer.at_ms + HANDED_BACK_MS
     }
 
     /// Whether the group's members may have to change.
@@ -175,7 +194,7 @@ impl PlacementPlan {
     }
 
     /// Must be called once the group's members match the decided placement.
-    pub(super) fn reconfigured(&mut self) {
+    pub(super) fn finish_reconfiguration(&mut self) {
         self.needs_reconfiguration = false;
         self.ask_ms = None;
         self.created_replicas.clear();
@@ -200,10 +219,7 @@ impl PlacementPlan {
             MetadataRead::Pending { poll_ms, .. } => Some(poll_ms),
             MetadataRead::NotStarted | MetadataRead::Done => None,
         };
-        [self.transfer_check_ms, self.ask_ms, poll_ms]
-            .into_iter()
-            .flatten()
-            .min()
+        earliest([self.transfer_check_ms, self.ask_ms, poll_ms])
     }
 
     /// Records that a node has created its replica and knows this placement decision.
@@ -220,21 +236,22 @@ impl PlacementPlan {
         wanted.filter(is_current).collect()
     }
 
-    /// The nodes to ask now whether they have created their replicas.
+    /// The nodes to ask now whether they have created their replicas. Each is asked at most every
+    /// [`ASK_INTERVAL_MS`], and none for which `needs_no_query` returns true.
     pub(super) fn nodes_to_ask(
         &mut self,
         queue: &Queue,
-        known: impl Fn(NodeId) -> bool,
+        needs_no_query: impl Fn(NodeId) -> bool,
         now_ms: u64,
     ) -> Vec<NodeId> {
         let created = self.created_replicas(queue);
-        let missing = queue.wanted().iter().copied();
-        let missing: Vec<NodeId> = missing
-            .filter(|node| !known(*node) && !created.contains(node))
+        let wanted = queue.wanted().iter().copied();
+        let missing: Vec<NodeId> = wanted
+            .filter(|node| !needs_no_query(*node) && !created.contains(node))
             .collect();
         if missing.is_empty() {
             self.ask_ms = None;
-            return missing;
+            return Vec::new();
         }
         if self.ask_ms.is_some_and(|ask_ms| ask_ms > now_ms) {
             return Vec::new();
@@ -243,44 +260,42 @@ impl PlacementPlan {
         missing
     }
 
-    /// The node to transfer leadership to, if a transfer is due. If this node is draining, any
+    /// The node to transfer leadership to, if a transfer is due. If this node `must_leave`, any
     /// other replica can take over; otherwise only the preferred leader can.
     pub(super) fn transfer_target(
         &mut self,
         queue: &Queue,
-        own: NodeId,
-        is_draining: bool,
+        this_node: NodeId,
+        must_leave: bool,
         voters: &[Voter],
         now_ms: u64,
     ) -> Option<NodeId> {
-        self.transfer_check_ms
-            .take_if(|check_ms| *check_ms <= now_ms)?;
-        let is_preferred = |voter: &&Voter| voter.node == queue.preferred_leader();
-        let may = |voter: &&Voter| {
-            voter.node != own
-                && voter.is_up
-                && !voter.drains
-                && (is_draining || is_preferred(voter))
-        };
-        let candidates: Vec<&Voter> = voters.iter().filter(may).collect();
-        if !candidates.is_empty() {
-            // Try again later, because a replica may lag behind or the transfer may fail. An
-            // unreachable node needs no retry: its return triggers a check.
-            self.transfer_check_ms = Some(now_ms + TRANSFER_RETRY_MS);
+        if now_ms < self.transfer_check_ms? {
+            return None;
         }
+
+        let preferred = queue.preferred_leader();
+        let may_take_over = |voter: &&Voter| {
+            let is_fit = voter.node != this_node && voter.is_up && !voter.avoids_leading;
+            is_fit && (must_leave || voter.node == preferred)
+        };
+        let mut candidates: Vec<&Voter> = voters.iter().filter(may_take_over).collect();
+        if candidates.is_empty() {
+            // An unreachable node needs no retry: its return triggers a check.
+            self.transfer_check_ms = None;
+            return None;
+        }
+        // Try again later, because a replica may lag behind or the transfer may fail.
+        self.transfer_check_ms = Some(now_ms + TRANSFER_RETRY_MS);
+
         // The first candidate depends on the queue, so that leadership is spread over the nodes.
-        let first = usize::try_from(queue.group % candidates.len().max(1) as u64).unwrap_or(0);
-        let mut caught_up = candidates
-            .iter()
-            .copied()
-            .cycle()
-            .skip(first)
-            .take(candidates.len())
-            .filter(|voter| voter.has_caught_up);
-        let preferred = caught_up.clone().find(is_preferred);
-        preferred
-            .or_else(|| caught_up.next())
-            .map(|voter| voter.node)
+        let first = queue.group % candidates.len() as u64;
+        candidates.rotate_left(first as usize);
+        candidates.retain(|voter| voter.has_caught_up);
+        if candidates.iter().any(|voter| voter.node == preferred) {
+            return Some(preferred);
+        }
+        candidates.first().map(|voter| voter.node)
     }
 }
 

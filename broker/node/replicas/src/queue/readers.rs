@@ -10,7 +10,7 @@
 //! many slow filters does not starve the others. The amount that is read per millisecond is limited
 //! for all of them together, so that they do not starve other queues on the same thread.
 //!
-//! A reader gets single messages, or else [chunks](chunks) of them.
+//! A reader gets either single messages or [chunks] of them.
 //!
 //! Readers with filter expressions, and those that have met a large sub-entry, stand in a line of
 //! their own, which only moves when the shell gives it a turn. So neither other readers nor the
@@ -18,9 +18,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
-use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::NodeId;
@@ -28,20 +27,20 @@ use warren_cluster::group::Error;
 use warren_directory::budget::{HeldMemory, NodeMemory};
 use warren_machines::base::{BrowseFrom, BrowsedPart, Effect, LogRef, MessageMachine};
 use warren_machines::stream::{Span, Stream, StreamMachine};
-use warren_model::amqp10::filter::Expressions;
-use warren_model::message;
 use warren_model::message::bundle::Unpacker;
-use warren_model::message::format::{is_bundle, with_sections};
+use warren_model::message::format::is_bundle;
 use warren_proto::queue::reply::Kind as ReplyKind;
-use warren_proto::queue::{self, Attach, Resync};
+use warren_proto::queue::{self, Attach, Resync, ResyncConsumer};
 use warren_proto::record::{Command, MessageTimes, SessionId, system};
 
 use self::chunks::Chunk;
-use self::local::{Mode, Waiting};
+use self::filter::Filter;
+use self::local::{LocalRequests, Mode};
 use super::replica::QueueReplica;
 use super::{Driver, browse};
 
 mod chunks;
+mod filter;
 mod local;
 
 /// How many bytes may be read per millisecond for all consumers together.
@@ -65,11 +64,16 @@ const SUB_ENTRY_BYTES_MAX: usize = 256 << 10;
 /// new leader need not scan them again.
 const SKIPPED_MIN: u64 = if cfg!(test) { 10 } else { 1_000 };
 
-/// Read access to the log of the stream's group.
+/// Read access to the log entries of a stream or a queue.
 pub trait StreamLog {
+    /// The state machine that the entries were applied to.
     fn machine(&self) -> &dyn MessageMachine;
 
-    /// Only for a stream's driver.
+    /// The stream's index of its messages.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the machine is not a stream's.
     fn stream(&self) -> &Stream {
         &self.machine().expect::<StreamMachine>().stream
     }
@@ -94,103 +98,89 @@ struct Cursor {
     end: u64,
 }
 
-/// A bundle with its entry's index and its place there.
-type OpenBundle = ((u64, u32), Unpacker);
+/// A bundle from which single messages are being read.
+#[derive(Debug)]
+struct OpenBundle {
+    /// The index of the log entry that has the bundle.
+    entry_index: u64,
+    /// Where the bundle starts in that entry, in bytes.
+    start: u32,
+    unpacker: Unpacker,
+}
 
+/// An open bundle with a large decompressed sub-entry, which a reader keeps between its turns.
+#[derive(Debug)]
+struct KeptBundle {
+    bundle: OpenBundle,
+    /// Counts the bundle in the node's budget until it is dropped.
+    _memory: HeldMemory,
+}
+
+/// Identifies a reader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ReaderId {
+    session: SessionId,
+    /// The consumer's id in that session.
+    consumer: u32,
+}
+
+/// The position and the credit of one consumer of a stream.
 #[derive(Debug)]
 struct Reader {
-    key: Key,
+    id: ReaderId,
     mode: Mode,
-    /// Its index in [`Readers::lines`].
+    /// The line in which the reader waits for its turns: [`PLAIN_LINE`] or [`SLOW_LINE`].
     line: usize,
-    /// See [`Attach::chunk_bytes`].
+    /// The size limit for the reader's chunks. 0 if it gets single messages.
     chunk_bytes: usize,
     /// The number of the next delivery.
-    next: u64,
+    next_delivery: u64,
     /// The number of the last delivery that the session has room for.
     delivery_max: u64,
     /// For a consumer with link credit: its latest grant, with `echo` 0 once it is answered.
     grant: Option<queue::Grant>,
     /// The number of the session's latest request for this reader.
-    request: u64,
-    /// The total size of all deliveries so far, in bytes. Delivery stops at `bytes_max`; the last
-    /// delivery may exceed it.
+    last_request: u64,
+    /// The total size of all deliveries so far, in bytes.
     bytes: u64,
+    /// Delivery stops when `bytes` reaches this limit. The last delivery may exceed it.
     bytes_max: u64,
     /// The offset after the last delivered message.
-    from: u64,
-    /// The offset of the next message to look at. Higher than `from` after messages that did not
-    /// match the filter.
+    delivered_end: u64,
+    /// The offset of the next message to look at. Higher than `delivered_end` after messages that
+    /// did not match the filter.
     position: u64,
     /// The reader's position as last reported to the session, by a delivery or by `ReaderPassed`.
-    reported: u64,
+    reported_position: u64,
     cursor: Option<Cursor>,
     /// The reader skips messages that are older than this time. Reset to 0 at the first message
     /// that is not older.
     not_before_ms: u64,
     filter: Option<Arc<Filter>>,
-    /// The large sub-entry in which its last turn has ended. Without room in the budget, each turn
-    /// decompresses that again.
-    sub_entry: Option<Box<(OpenBundle, HeldMemory)>>,
+    /// The large sub-entry in which the reader's last turn has ended. Without room in the budget,
+    /// each turn decompresses that again.
+    sub_entry: Option<Box<KeptBundle>>,
 }
 
-#[derive(Debug)]
-struct Filter {
-    /// The filter values that match; empty: all.
-    values: BTreeSet<Vec<u8>>,
-    /// Whether messages without a filter value match as well.
-    unfiltered: bool,
-    expressions: Option<Expressions>,
+/// How a reader's turn has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TurnEnd {
+    /// The reader has used its share, has no credit or no messages left, or has changed its line.
+    Done,
+    /// The reader's next entry is being fetched from the disk.
+    AwaitsFetch,
+    /// The reader cannot go on here, because its next entry cannot be read.
+    Unreadable,
 }
 
-impl Filter {
-    fn of(attach: &Attach) -> Option<Arc<Self>> {
-        let filter = Self {
-            values: attach
-                .filter
-                .iter()
-                .map(|value| value.clone().into_bytes())
-                .collect(),
-            unfiltered: attach.match_unfiltered,
-            expressions: Expressions::parse(&attach.expressions),
-        };
-        (!filter.values.is_empty() || filter.expressions.is_some()).then(|| Arc::new(filter))
-    }
-
-    /// Whether the message in this publish payload matches. One from a bundle has its filter
-    /// `value` beside it. Adds the work of the expressions to `cost`, in bytes.
-    fn matches(
-        &self,
-        payload: &Bytes,
-        value: Option<&[u8]>,
-        now_ms: u64,
-        cost: &mut usize,
-    ) -> bool {
-        if !self.values.is_empty()
-            && !value.map_or_else(|| self.has_value_of(payload), |value| self.has_value(value))
-        {
-            return false;
-        }
-        let Some(expressions) = &self.expressions else {
-            return true;
-        };
-        with_sections(payload, |sections, priority| {
-            expressions.matches(sections, priority, now_ms, cost)
-        }) == Some(true)
-    }
-
-    /// As in RabbitMQ, a missing value and an empty one are the same.
-    fn has_value(&self, value: &[u8]) -> bool {
-        self.values.contains(value) || (self.unfiltered && value.is_empty())
-    }
-
-    fn has_value_of(&self, payload: &Bytes) -> bool {
-        self.has_value(
-            message::filter_value(payload)
-                .unwrap_or_default()
-                .as_bytes(),
-        )
-    }
+/// The bytes that a reader may still get as single messages in its current turn.
+///
+/// A reader gets messages from a decoded entry even if decoding has used up the read budget,
+/// because the entry may no longer be cached at its next turn. For the same reason, it gets as many
+/// bytes from a sub-entry as it has cost to decompress that.
+struct SendAllowance {
+    used: usize,
+    limit: usize,
 }
 
 /// A decoded log entry.
@@ -198,6 +188,7 @@ struct DecodedEntry {
     index: u64,
     time_ms: u64,
     payload: Bytes,
+    /// Where the entry's publishes are in `payload`, and how many messages each has.
     spans: Vec<Span>,
 }
 
@@ -207,14 +198,15 @@ impl DecodedEntry {
         self.payload.len() + self.spans.len() * SPAN_COST
     }
 
-    /// The number of offsets that its messages take.
-    fn len(&self) -> u64 {
+    /// The number of offsets that the entry's messages take.
+    fn message_count(&self) -> u64 {
         self.spans.last().map_or(0, Span::after)
     }
 
-    /// The spans from the one that has its `nth` message on.
+    /// The span that has the entry's `nth` message, and all later spans.
     fn spans_from(&self, nth: u64) -> &[Span] {
-        &self.spans[self.spans.partition_point(|span| span.after() <= nth)..]
+        let first = self.spans.partition_point(|span| span.after() <= nth);
+        &self.spans[first..]
     }
 
     /// Returns a span's publish payload. A small one is copied, so that it does not keep the whole
@@ -229,86 +221,109 @@ impl DecodedEntry {
     }
 }
 
-/// Identifies a reader: its session, and its consumer id in that session.
-type Key = (SessionId, u32);
-
-/// Readers that take turns.
+/// Readers that take turns: the sessions in a round, and each session's consumers in a round of
+/// their own.
 #[derive(Default)]
 struct Line {
     /// The readers that might have something to read.
-    candidates: BTreeSet<Key>,
-    /// The session that had the last turn, and the consumer that had each session's last turn.
+    candidates: BTreeSet<ReaderId>,
+    /// The session that had the last turn.
     last_session: Option<SessionId>,
+    /// The consumer that had each session's last turn.
     last_consumers: BTreeMap<SessionId, u32>,
     /// Whether a reader may have more to read, and needs nothing but a turn for that.
-    continues: bool,
+    needs_turn: bool,
 }
 
 impl Line {
     /// The reader whose turn it is.
-    fn next_candidate(&self) -> Option<Key> {
-        let after = |key: Option<Key>| self.candidates.range((Excluded(key?), Unbounded)).next();
-        let first = after(self.last_session.map(|session| (session, u32::MAX)))
-            .or_else(|| self.candidates.first())?;
-        let next = after(
-            self.last_consumers
-                .get(&first.0)
-                .map(|last| (first.0, *last)),
-        );
-        Some(*next.filter(|next| next.0 == first.0).unwrap_or(first))
+    fn next_candidate(&self) -> Option<ReaderId> {
+        // The first reader of the next session, wrapping around after the last session.
+        let in_later_session = self
+            .last_session
+            .and_then(|session| self.candidate_after(session, u32::MAX));
+        let first = in_later_session.or_else(|| self.candidates.first().copied())?;
+
+        // That session's next consumer, wrapping around likewise.
+        if let Some(&last_consumer) = self.last_consumers.get(&first.session)
+            && let Some(next) = self.candidate_after(first.session, last_consumer)
+            && next.session == first.session
+        {
+            return Some(next);
+        }
+        Some(first)
+    }
+
+    /// The first candidate that sorts after this consumer of this session.
+    fn candidate_after(&self, session: SessionId, consumer: u32) -> Option<ReaderId> {
+        let id = ReaderId { session, consumer };
+        let mut later = self.candidates.range((Excluded(id), Unbounded));
+        later.next().copied()
+    }
+
+    fn record_turn(&mut self, id: ReaderId) {
+        self.last_session = Some(id.session);
+        self.last_consumers.insert(id.session, id.consumer);
     }
 }
 
-/// The indexes in [`Readers::lines`] of the ordinary readers, and of those that need the shell's
-/// turns.
-const PLAIN: usize = 0;
-const SLOW: usize = 1;
+/// The index in [`Readers::lines`] of the ordinary readers.
+const PLAIN_LINE: usize = 0;
+/// The index in [`Readers::lines`] of the readers that are only served when the actor gives them a
+/// turn: those with filter expressions, and those that have met a large sub-entry.
+const SLOW_LINE: usize = 1;
 
-/// The consumers for which a stream's replica reads, with their positions and credit.
+/// The driver of a stream: the consumers for which its replica reads, with their positions and
+/// credit.
 #[derive(Default)]
 pub(super) struct Readers {
-    readers: BTreeMap<Key, Reader>,
+    readers: BTreeMap<ReaderId, Reader>,
     lines: [Line; 2],
     /// `None` until a session of this node has asked to read here.
-    waiting: Option<Waiting>,
+    local_requests: Option<LocalRequests>,
     /// Whether the next call of [`Readers::deliver`] serves the slow line too.
     has_slow_turn: bool,
     /// Cache of decoded entries; the most recently used one is last.
     decoded: VecDeque<Arc<DecodedEntry>>,
     /// The bundle that single messages were last read from.
-    unpacker: Option<OpenBundle>,
-    /// For [`Reader::sub_entry`].
+    open_bundle: Option<OpenBundle>,
+    /// The node's memory budget, which limits the sub-entries that readers keep between turns.
     budget: Option<NodeMemory>,
     /// The number of messages that were delivered since the outbox was last told. Sessions count
     /// those of local reads.
     delivered: u64,
-    /// The rate limiter's leaky bucket: bytes read, drained by [`BYTES_PER_MS`] per millisecond, as
-    /// of `read_ms`.
-    read: usize,
+    /// The rate limiter's leaky bucket: the bytes that were read recently. It drains by
+    /// [`BYTES_PER_MS`].
+    read_bytes: usize,
+    /// When `read_bytes` was last drained, which is at the start of each [`Readers::deliver`].
     read_ms: u64,
     /// The stream's next offset at the last call of [`Readers::deliver`], to detect new messages.
-    known_next: u64,
+    stream_end: u64,
 }
 
 impl Driver for Readers {
     fn work(&mut self, replica: &mut QueueReplica, now_ms: u64) -> Result<bool, Error> {
-        if !replica.awaits_losses() {
-            self.budget
-                .get_or_insert_with(|| replica.previews().clone());
-            let (mut log, outbox, term) = replica.log_and_outbox();
-            let stalled = outbox.stalled();
-            let is_stalled = |node| stalled.contains(&node);
-            self.deliver(&mut log, now_ms, is_stalled, |effect, payload| {
-                outbox.add_stream_delivery(effect, term, payload)
-            });
-            outbox.stream_deliveries += std::mem::take(&mut self.delivered);
-            log.end()?;
+        if replica.awaits_losses() {
+            return Ok(false);
         }
+        if self.budget.is_none() {
+            self.budget = Some(replica.preview_budget().clone());
+        }
+
+        let term = replica.term();
+        let (mut log, outbox) = replica.log_and_outbox();
+        let stalled_nodes = outbox.stalled_nodes();
+        let is_stalled = |node| stalled_nodes.contains(&node);
+        self.deliver(&mut log, now_ms, is_stalled, |effect, payload| {
+            outbox.add_stream_delivery(effect, term, payload);
+        });
+        outbox.stream_deliveries += std::mem::take(&mut self.delivered);
+        log.finish()?;
         Ok(false)
     }
 
     fn next_wake_ms(&self, _: &dyn MessageMachine, now_ms: u64) -> Option<u64> {
-        self.lines[PLAIN].continues.then_some(now_ms)
+        self.lines[PLAIN_LINE].needs_turn.then_some(now_ms)
     }
 
     fn has_state(&self) -> bool {
@@ -317,171 +332,132 @@ impl Driver for Readers {
             .any(|reader| reader.mode != Mode::Ended)
     }
 
-    fn awaits_turn(&self) -> bool {
-        self.lines[SLOW].continues
+    fn awaits_slow_turn(&self) -> bool {
+        self.lines[SLOW_LINE].needs_turn
     }
 
-    fn begin_turn(&mut self) {
+    fn begin_slow_turn(&mut self) {
         self.has_slow_turn = true;
-        self.lines[SLOW].continues = false;
+        self.lines[SLOW_LINE].needs_turn = false;
     }
 
     /// Applies a session's request: sets the position and credit of its readers.
     fn on_resync(&mut self, request: &Resync, machine: &dyn MessageMachine) {
-        for asked in &request.consumers {
-            self.grant(
-                (request.session(), request.number),
-                asked,
-                Mode::Leader,
-                machine,
-            );
+        let session = request.session();
+        for consumer in &request.consumers {
+            self.apply_request(session, request.number, consumer, Mode::Leader, machine);
         }
         self.forget_detached(machine);
     }
 
     fn read_locally(&mut self, request: &Resync, now_ms: u64) {
-        self.waiting.get_or_insert_default().add(request, now_ms);
+        let local_requests = self.local_requests.get_or_insert_default();
+        local_requests.add(request, now_ms);
     }
 
-    fn is_local(&self) -> bool {
-        self.waiting.is_some()
+    fn has_local_readers(&self) -> bool {
+        self.local_requests.is_some()
     }
 
-    /// A stream does not know how many messages an entry had, so the leader counts those that are
-    /// left.
+    /// Proposes how many messages are lost. A stream does not know how many messages an entry had,
+    /// so the leader counts those that are left.
     fn count_losses(
         &self,
         replica: &mut QueueReplica,
         lost: &[u64],
         holes: &[(u64, Vec<Range<usize>>)],
     ) -> Result<(), Error> {
-        let (mut log, ..) = replica.log_and_outbox();
+        let (mut log, _) = replica.log_and_outbox();
         let mut stream = log.stream().clone();
-        holes
-            .iter()
-            .for_each(|(entry, holes)| stream.mark_holes(*entry, holes));
-        let counts = stream.count_missing(lost, |index| Some(log.entry_with_holes(index)?.data));
-        log.end()?;
-        counts
-            .into_iter()
-            .for_each(|count| replica.submit(system(&Command::MessagesLost(count))));
+        for (index, entry_holes) in holes {
+            stream.mark_holes(*index, entry_holes);
+        }
+        let counts = stream.count_missing(lost, |index| {
+            let (_, payload, _) = log.entry_with_holes(index)?;
+            Some(payload)
+        });
+        log.finish()?;
+
+        for count in counts {
+            replica.submit(system(&Command::MessagesLost(count)));
+        }
         Ok(())
     }
 
     fn first_entry(&self, machine: &dyn MessageMachine, from: BrowseFrom) -> Option<u64> {
-        let found = machine
-            .expect::<StreamMachine>()
-            .stream
-            .entry_before(from.start(machine.numbers()));
-        found.map(|(index, _)| index)
+        let stream = &machine.expect::<StreamMachine>().stream;
+        let (index, _) = stream.entry_before(from.start(machine.numbers()))?;
+        Some(index)
     }
 
     fn browse(&self, log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
-        browse::stream(log, from)
+        browse::read_stream_part(log, from)
     }
 
     fn release_memory(&mut self) {
-        (self.decoded, self.unpacker) = Default::default();
-        self.readers
-            .values_mut()
-            .for_each(|reader| reader.sub_entry = None);
+        self.decoded = VecDeque::new();
+        self.open_bundle = None;
+        for reader in self.readers.values_mut() {
+            reader.sub_entry = None;
+        }
     }
 }
 
 impl Readers {
-    /// Applies one consumer's part of the request with this number. Returns false if the stream
-    /// does not know the consumer.
-    fn grant(
+    /// Applies one consumer's part of the session's request with this number: starts a reader at
+    /// the requested offset, or gives an existing one more credit. Returns false if the request has
+    /// no offset, or if the stream does not know the consumer.
+    fn apply_request(
         &mut self,
-        (session, number): (SessionId, u64),
-        asked: &queue::ResyncConsumer,
+        session: SessionId,
+        number: u64,
+        request: &ResyncConsumer,
         mode: Mode,
         machine: &dyn MessageMachine,
     ) -> bool {
-        let key = (session, asked.consumer);
-        let (Some(offset), Some(attach)) = (
-            asked.offset,
-            machine.base().attached(session, asked.consumer),
-        ) else {
+        let consumer = request.consumer;
+        let id = ReaderId { session, consumer };
+        let Some(offset) = request.offset else {
             return false;
         };
-        // A reader that comes to the leader begins again, even if this replica has read for it as a
-        // follower.
-        let known = self
-            .readers
-            .get_mut(&key)
-            .filter(|reader| mode != Mode::Leader || reader.mode == mode);
-        match known {
-            // The session does not repeat credit that was confirmed, so a late copy of a request
-            // must not undo that.
-            Some(reader) if asked.credit_only || number < reader.request => {
-                if asked.grant.is_none() {
-                    reader.delivery_max = reader.delivery_max.max(asked.delivery_max);
-                } else if number > reader.request {
-                    reader.delivery_max = asked.delivery_max;
-                    reader.grant = asked.grant;
-                }
-                reader.request = reader.request.max(number);
-                reader.bytes_max = reader.bytes_max.max(asked.bytes_max);
-            }
-            _ => {
-                let filter = Filter::of(attach);
-                let reader = Reader {
-                    key,
-                    mode,
-                    line: if filter
-                        .as_ref()
-                        .is_some_and(|filter| filter.expressions.is_some())
-                    {
-                        SLOW
-                    } else {
-                        PLAIN
-                    },
-                    chunk_bytes: attach.chunk_bytes as usize,
-                    next: asked.next,
-                    delivery_max: asked.delivery_max,
-                    grant: asked.grant,
-                    request: number,
-                    bytes: asked.bytes,
-                    bytes_max: asked.bytes_max,
-                    from: offset,
-                    position: offset,
-                    reported: offset,
-                    cursor: None,
-                    not_before_ms: attach
-                        .from
-                        .filter(|_| asked.next == 1)
-                        .map_or(0, |from| from.not_before_ms),
-                    filter,
-                    sub_entry: None,
-                };
-                self.lines
-                    .iter_mut()
-                    .for_each(|line| _ = line.candidates.remove(&key));
-                self.readers.insert(key, reader);
+        let Some(attach) = machine.base().attached(session, consumer) else {
+            return false;
+        };
+
+        if let Some(reader) = self.readers.get_mut(&id) {
+            // A reader that comes to the leader begins again, even if this replica has read for it
+            // as a follower.
+            let comes_to_leader = mode == Mode::Leader && reader.mode != Mode::Leader;
+            let keeps_position = request.credit_only || number < reader.last_request;
+            if keeps_position && !comes_to_leader {
+                reader.update_credit(number, request);
+                self.lines[reader.line].candidates.insert(id);
+                return true;
             }
         }
-        self.lines[self.readers[&key].line].candidates.insert(key);
+
+        let reader = Reader::new(id, mode, offset, number, request, attach);
+        for line in &mut self.lines {
+            line.candidates.remove(&id);
+        }
+        self.lines[reader.line].candidates.insert(id);
+        self.readers.insert(id, reader);
         true
     }
 
+    /// Removes what is kept for consumers that the stream no longer has. The sizes are compared
+    /// first, so that most calls need no search.
     fn forget_detached(&mut self, machine: &dyn MessageMachine) {
         if self.readers.len() as u64 > machine.stats().consumers {
-            self.readers.retain(|(session, consumer), _| {
-                machine.base().attached(*session, *consumer).is_some()
-            });
+            self.readers.retain(|id, _| id.is_attached(machine));
         }
-        for line in self
-            .lines
-            .iter_mut()
-            .filter(|line| line.last_consumers.len() > self.readers.len())
-        {
-            line.last_consumers.retain(|&session, _| {
-                self.readers
-                    .range((session, 0)..=(session, u32::MAX))
-                    .next()
-                    .is_some()
-            });
+        for line in &mut self.lines {
+            if line.last_consumers.len() > self.readers.len() {
+                line.last_consumers.retain(|&session, _| {
+                    let mut readers = self.readers.range(ReaderId::all_of(session));
+                    readers.next().is_some()
+                });
+            }
         }
     }
 
@@ -495,32 +471,34 @@ impl Readers {
         is_stalled: impl Fn(NodeId) -> bool,
         mut deliver: impl FnMut(Effect, Bytes),
     ) {
-        self.admit_local(log, now_ms, &mut deliver);
-        let next = log.stream().next();
-        if next != self.known_next {
-            self.known_next = next;
-            for (key, reader) in self
-                .readers
-                .iter()
-                .filter(|(_, reader)| reader.may_read(next))
-            {
-                self.lines[reader.line].candidates.insert(*key);
+        self.admit_local_readers(log, now_ms, &mut deliver);
+
+        let stream_end = log.stream().next();
+        if stream_end != self.stream_end {
+            self.stream_end = stream_end;
+            for (id, reader) in &self.readers {
+                if reader.may_read(stream_end) {
+                    self.lines[reader.line].candidates.insert(*id);
+                }
             }
         }
-        let passed = usize::try_from(now_ms.saturating_sub(self.read_ms)).unwrap_or(usize::MAX);
-        self.read = self
-            .read
-            .saturating_sub(passed.saturating_mul(BYTES_PER_MS));
+
+        let elapsed_ms = usize::try_from(now_ms.saturating_sub(self.read_ms)).unwrap_or(usize::MAX);
+        let drained_bytes = elapsed_ms.saturating_mul(BYTES_PER_MS);
+        self.read_bytes = self.read_bytes.saturating_sub(drained_bytes);
         self.read_ms = now_ms;
-        self.serve_line(PLAIN, log, &is_stalled, &mut deliver);
-        if std::mem::take(&mut self.has_slow_turn) {
+
+        self.serve_line(PLAIN_LINE, log, &is_stalled, &mut deliver);
+        if self.has_slow_turn {
+            self.has_slow_turn = false;
             // The shell limits the rate of these turns, so each has a whole budget, and leaves no
             // debt to other readers.
-            let read = std::mem::take(&mut self.read);
-            self.serve_line(SLOW, log, &is_stalled, &mut deliver);
-            self.read = read;
+            let plain_read_bytes = std::mem::take(&mut self.read_bytes);
+            self.serve_line(SLOW_LINE, log, &is_stalled, &mut deliver);
+            self.read_bytes = plain_read_bytes;
         } else {
-            self.lines[SLOW].continues = !self.lines[SLOW].candidates.is_empty();
+            let slow_line = &mut self.lines[SLOW_LINE];
+            slow_line.needs_turn = !slow_line.candidates.is_empty();
         }
     }
 
@@ -532,119 +510,139 @@ impl Readers {
         is_stalled: impl Fn(NodeId) -> bool,
         mut deliver: impl FnMut(Effect, Bytes),
     ) {
-        let next = self.known_next;
-        self.lines[line].continues = false;
-        let mut stalled = Vec::new();
-        while let Some(key) = self.lines[line].next_candidate() {
-            if is_stalled(key.0.node) {
-                self.lines[line].candidates.remove(&key);
-                stalled.push(key);
+        self.lines[line].needs_turn = false;
+        // The readers that leave the line only for this call: they wait for a peer link or the
+        // disk.
+        let mut waiting = Vec::new();
+        while let Some(id) = self.lines[line].next_candidate() {
+            if is_stalled(id.session.node) {
+                self.lines[line].candidates.remove(&id);
+                waiting.push(id);
                 continue;
             }
-            let is_attached = log.machine().base().attached(key.0, key.1).is_some();
-            if let Some(granted) = self
-                .readers
-                .get_mut(&key)
-                .and_then(|reader| reader.finish_grant(next))
-            {
-                deliver(
-                    unsolicited_reply(key.0, ReplyKind::Granted(granted)),
-                    Bytes::new(),
-                );
-            }
-            if let Some(reader) = self
-                .readers
-                .get_mut(&key)
-                .filter(|reader| reader.position >= next)
-            {
-                reader.end_local_read(&mut deliver);
-            }
-            let reader = self
-                .readers
-                .get(&key)
-                .filter(|reader| reader.may_read(next));
-            if !is_attached || reader.is_none() {
-                self.lines[line].candidates.remove(&key);
-                if !is_attached {
-                    self.readers.remove(&key);
-                }
+            let wants_turn = self.prepare_turn(id, log.machine(), &mut deliver);
+            if !wants_turn {
+                self.lines[line].candidates.remove(&id);
                 continue;
             }
-            if self.read >= BYTES_PER_MS {
-                self.lines[line].continues = true;
+            if self.read_bytes >= BYTES_PER_MS {
+                self.lines[line].needs_turn = true;
                 break;
             }
-            let Some(mut reader) = self.readers.remove(&key) else {
-                continue;
-            };
-            let mut chunk = Chunk::default();
-            self.unpacker = reader
-                .sub_entry
-                .take()
-                .map(|kept| kept.0)
-                .or_else(|| self.unpacker.take());
-            let served = self.serve(&mut reader, &mut chunk, log, &mut deliver);
-            if let Some(open) = self
-                .unpacker
-                .take_if(|(_, unpacker)| unpacker.plain_bytes() > SUB_ENTRY_BYTES_MAX)
-            {
-                // Readers only fill the first half of the budget, so they cannot cost queues all of
-                // their early deliveries.
-                let take = |budget: &NodeMemory| {
-                    budget
-                        .take(open.1.memory())
-                        .filter(|_| budget.used() <= budget.limit() / 2)
-                };
-                let held = self.budget.as_ref().and_then(take);
-                reader.sub_entry = held.map(|held| Box::new((open, held)));
-            }
-            self.send_chunk(&mut reader, &mut chunk, &mut deliver);
-            reader.report_position(&mut deliver);
+
+            // The reader is taken out during its turn, so that both it and `self` can be changed.
+            let reader = self.readers.remove(&id);
+            let mut reader = reader.expect("only an existing reader wants a turn");
+            let turn_end = self.run_turn(&mut reader, log, &mut deliver);
             if reader.line != line {
-                self.lines[line].candidates.remove(&key);
-                self.lines[reader.line].candidates.insert(key);
-            } else if served.is_pending() {
-                self.lines[line].candidates.remove(&key);
-                stalled.push(key);
+                self.lines[line].candidates.remove(&id);
+                self.lines[reader.line].candidates.insert(id);
+            } else if turn_end == TurnEnd::AwaitsFetch {
+                self.lines[line].candidates.remove(&id);
+                waiting.push(id);
             }
-            if served == Poll::Ready(false) {
+
+            // If its entry cannot be read, a local reader is sent to the leader. Any other is
+            // dropped, and resumes with the next leader.
+            if turn_end == TurnEnd::Unreadable {
                 reader.end_local_read(&mut deliver);
             }
-            if served != Poll::Ready(false) || reader.mode == Mode::Ended {
-                self.readers.insert(key, reader);
+            if turn_end != TurnEnd::Unreadable || reader.mode == Mode::Ended {
+                self.readers.insert(id, reader);
             }
-            self.lines[line].last_session = Some(key.0);
-            self.lines[line].last_consumers.insert(key.0, key.1);
+            self.lines[line].record_turn(id);
         }
-        self.lines[line].candidates.extend(stalled);
+        self.lines[line].candidates.extend(waiting);
     }
 
-    /// Gives a reader one turn. Returns false if the reader cannot continue, because the log lacks
-    /// the next entry. Pending if that entry is being fetched. The caller sends what is left in
-    /// `chunk`.
-    fn serve(
+    /// Sends the replies that a reader is due without reading, and removes it if its consumer is
+    /// gone. Returns whether the reader has credit and messages to read.
+    fn prepare_turn(
+        &mut self,
+        id: ReaderId,
+        machine: &dyn MessageMachine,
+        deliver: &mut impl FnMut(Effect, Bytes),
+    ) -> bool {
+        let Some(reader) = self.readers.get_mut(&id) else {
+            return false;
+        };
+        if let Some(granted) = reader.finish_grant(self.stream_end) {
+            let reply = unsolicited_reply(id.session, ReplyKind::Granted(granted));
+            deliver(reply, Bytes::new());
+        }
+        if reader.position >= self.stream_end {
+            reader.end_local_read(deliver);
+        }
+
+        if !id.is_attached(machine) {
+            self.readers.remove(&id);
+            return false;
+        }
+        reader.may_read(self.stream_end)
+    }
+
+    /// Gives a reader one turn, and sends all that it has read.
+    fn run_turn(
+        &mut self,
+        reader: &mut Reader,
+        log: &mut impl StreamLog,
+        deliver: &mut impl FnMut(Effect, Bytes),
+    ) -> TurnEnd {
+        if let Some(kept) = reader.sub_entry.take() {
+            self.open_bundle = Some(kept.bundle);
+        }
+        let mut chunk = Chunk::default();
+        let turn_end = self.read_entries(reader, &mut chunk, log, deliver);
+
+        reader.sub_entry = self.take_large_bundle();
+        self.send_chunk(reader, &mut chunk, deliver);
+        reader.report_position(deliver);
+        turn_end
+    }
+
+    /// Takes the open bundle if its decompressed sub-entry is too large to keep outside the node's
+    /// budget. Returns it if the budget has room for it, and drops it otherwise.
+    fn take_large_bundle(&mut self) -> Option<Box<KeptBundle>> {
+        if self.open_bundle.as_ref()?.unpacker.plain_bytes() <= SUB_ENTRY_BYTES_MAX {
+            return None;
+        }
+        let bundle = self.open_bundle.take()?;
+        let budget = self.budget.as_ref()?;
+        let memory = budget.take(bundle.unpacker.memory())?;
+        // Readers only fill the first half of the budget, so they cannot cost queues all of their
+        // early deliveries.
+        if budget.used() > budget.limit() / 2 {
+            return None;
+        }
+        Some(Box::new(KeptBundle {
+            bundle,
+            _memory: memory,
+        }))
+    }
+
+    /// Reads log entries for a reader and delivers their messages, until its turn is over. The
+    /// caller sends what is left in `chunk`.
+    fn read_entries(
         &mut self,
         reader: &mut Reader,
         chunk: &mut Chunk,
         log: &mut impl StreamLog,
         deliver: &mut impl FnMut(Effect, Bytes),
-    ) -> Poll<bool> {
-        let budget_end = self
-            .read
-            .saturating_add(READER_BYTES.max(2 * reader.chunk_bytes));
-        // Delivers from a decoded entry even if decoding it has used up the budget: it may no
-        // longer be cached at the next turn. Likewise, a reader gets as many bytes from a sub-entry
-        // as it has cost to decompress that.
-        let mut sent = 0;
-        let mut sent_max = READER_BYTES;
+    ) -> TurnEnd {
+        let share = READER_BYTES.max(2 * reader.chunk_bytes);
+        let read_bytes_max = self.read_bytes.saturating_add(share);
+        let mut allowance = SendAllowance {
+            used: 0,
+            limit: READER_BYTES,
+        };
         let line = reader.line;
-        while self.read < budget_end && reader.line == line {
+        while self.read_bytes < read_bytes_max && reader.line == line {
             let stream = log.stream();
             if !reader.may_read(stream.next()) {
-                return Poll::Ready(true);
+                break;
             }
-            let Some(cursor) = reader.find(stream) else {
-                return Poll::Ready(true);
+            let Some(mut cursor) = reader.find_entry(stream) else {
+                break;
             };
             if stream.is_lost(cursor.index)
                 && let Some(end) = end_of_lost(log, cursor.index, cursor.first)
@@ -653,179 +651,206 @@ impl Readers {
                 reader.position = reader.position.max(end);
                 continue;
             }
-            if !self
-                .decoded
-                .iter()
-                .rev()
-                .any(|decoded| decoded.index == cursor.index)
-                && !log.fetch(cursor.index)
-            {
-                return Poll::Pending;
+
+            let is_in_memory =
+                self.cache_position(cursor.index).is_some() || log.fetch(cursor.index);
+            if !is_in_memory {
+                return TurnEnd::AwaitsFetch;
             }
-            let Some(decoded) = self.decode(cursor.index, reader, log) else {
-                // The replica repairs its log, and the reader resumes with the next leader.
-                return Poll::Ready(false);
+            let Some(entry) = self.decode(cursor.index, reader, log) else {
+                // The replica repairs its log.
+                return TurnEnd::Unreadable;
             };
-            let cursor = Cursor {
-                end: cursor.first + decoded.len(),
-                ..cursor
-            };
+            cursor.end = cursor.first + entry.message_count();
             reader.cursor = Some(cursor);
-            if reader.not_before_ms > 0 {
-                let times = MessageTimes::of(&decoded.payload, decoded.time_ms);
-                let wanted = decoded
-                    .spans
-                    .iter()
-                    .find(|span| times.at(span.start) >= reader.not_before_ms);
-                reader.position = reader
-                    .position
-                    .max(wanted.map_or(cursor.end, |span| cursor.first + span.before));
-                if wanted.is_some() {
-                    reader.not_before_ms = 0;
-                }
-            }
+            reader.skip_old_messages(&entry, cursor);
+
             // An entry without matching messages also counts against the read budget.
-            self.read += MESSAGE_COST;
+            self.read_bytes += MESSAGE_COST;
             if reader.chunk_bytes > 0 {
-                self.fill_chunks(
-                    reader,
-                    (&decoded, cursor),
-                    (chunk, log.stream().last()),
-                    deliver,
-                );
-                continue;
-            }
-            while reader.position < cursor.end
-                && reader.has_credit()
-                && sent < sent_max
-                && reader.line == line
-            {
-                let cost = self.send_message(reader, &decoded, cursor, deliver);
-                let unpacking = self
-                    .unpacker
-                    .as_mut()
-                    .map_or(0, |(_, unpacker)| std::mem::take(&mut unpacker.cost));
-                // Only once, or a turn would last for all sub-entries of the log entry.
-                if sent_max == READER_BYTES {
-                    sent_max += unpacking;
-                } else {
-                    sent += unpacking;
-                }
-                sent += cost;
-                self.read = self.read + cost + unpacking;
+                let last_publish = log.stream().last();
+                self.fill_chunks(reader, &entry, cursor, chunk, last_publish, deliver);
+            } else {
+                self.send_messages(reader, &entry, cursor, &mut allowance, deliver);
             }
         }
-        Poll::Ready(true)
+        TurnEnd::Done
     }
 
-    /// Sends the message at the reader's position, which is in this entry, unless it is lost or
-    /// does not match. Returns the cost of that in bytes, without [`Unpacker::cost`]. May move the
-    /// reader to the slow line instead.
+    /// Sends the entry's messages one by one from the reader's position on, until the entry, the
+    /// reader's credit or its allowance ends, or until the reader changes its line.
+    fn send_messages(
+        &mut self,
+        reader: &mut Reader,
+        entry: &DecodedEntry,
+        cursor: Cursor,
+        allowance: &mut SendAllowance,
+        deliver: &mut impl FnMut(Effect, Bytes),
+    ) {
+        let line = reader.line;
+        while reader.position < cursor.end
+            && reader.has_credit()
+            && allowance.used < allowance.limit
+            && reader.line == line
+        {
+            let cost = self.send_message(reader, entry, cursor, deliver);
+            let unpacking_cost = match &mut self.open_bundle {
+                Some(bundle) => std::mem::take(&mut bundle.unpacker.cost),
+                None => 0,
+            };
+            // The limit is raised only once, or a turn would last for all sub-entries of the entry.
+            if allowance.limit == READER_BYTES {
+                allowance.limit += unpacking_cost;
+            } else {
+                allowance.used += unpacking_cost;
+            }
+            allowance.used += cost;
+            self.read_bytes += cost + unpacking_cost;
+        }
+    }
+
+    /// Sends the message at the reader's position, which is in `entry`, unless it is lost or does
+    /// not match. At a large sub-entry, moves the reader to the slow line instead. Returns the cost
+    /// in bytes, without that of decompressing.
     fn send_message(
         &mut self,
         reader: &mut Reader,
-        decoded: &DecodedEntry,
+        entry: &DecodedEntry,
         cursor: Cursor,
         deliver: &mut impl FnMut(Effect, Bytes),
     ) -> usize {
-        let seq = reader.position;
+        let offset = reader.position;
         let mut cost = MESSAGE_COST;
-        let span = &decoded.spans_from(seq - cursor.first)[0];
-        let first = cursor.first + span.before;
-        let end = cursor.first + span.after();
-        let found = if span.len == 0 {
-            Err(u32::MAX)
-        } else if is_bundle(&decoded.payload[span.start as usize..]) {
-            let place = (cursor.index, span.start);
-            self.unpacker.take_if(|(known, _)| *known != place);
-            let (_, unpacker) = self
-                .unpacker
-                .get_or_insert_with(|| (place, Unpacker::new(span.payload(&decoded.payload))));
-            let nth = (seq - first) as u32;
-            if reader.line == PLAIN && unpacker.plain_bytes_around(nth) > SUB_ENTRY_BYTES_MAX {
-                reader.line = SLOW;
+        let span = &entry.spans_from(offset - cursor.first)[0];
+        let span_first = cursor.first + span.before;
+        let span_end = cursor.first + span.after();
+        let is_lost = span.len == 0;
+        if is_lost {
+            reader.position = span_end;
+            return cost;
+        }
+
+        let now_ms = self.read_ms;
+        let (payload, filter_value) = if is_bundle(&entry.payload[span.start as usize..]) {
+            let unpacker = open_bundle(&mut self.open_bundle, entry, span);
+            let nth = (offset - span_first) as u32;
+            if reader.line == PLAIN_LINE && unpacker.plain_bytes_around(nth) > SUB_ENTRY_BYTES_MAX {
+                reader.line = SLOW_LINE;
                 return cost;
             }
-            unpacker.message(nth).map(|(payload, value)| {
-                let is_match = reader.matches(&payload, Some(value), self.read_ms, &mut cost);
-                (payload, is_match)
-            })
-        } else {
-            let payload = decoded.message(span);
-            let is_match = reader.matches(&payload, None, self.read_ms, &mut cost);
-            Ok((payload, is_match))
-        };
-        match found {
-            Err(next) => reader.position = end.min(first + u64::from(next)),
-            Ok((payload, is_match)) => {
-                reader.position = seq + 1;
-                cost += payload.len();
-                if is_match {
-                    self.delivered += u64::from(reader.mode == Mode::Leader);
-                    deliver(reader.delivery(seq..seq + 1, payload.len()), payload);
+            match unpacker.message(nth) {
+                Ok((payload, filter_value)) => (payload, Some(filter_value)),
+                Err(next_readable) => {
+                    reader.position = span_end.min(span_first + u64::from(next_readable));
+                    return cost;
                 }
             }
+        } else {
+            (entry.message(span), None)
+        };
+
+        let is_match = match &reader.filter {
+            Some(filter) => filter.matches(&payload, filter_value, now_ms, &mut cost),
+            None => true,
+        };
+        reader.position = offset + 1;
+        cost += payload.len();
+        if is_match {
+            if reader.mode == Mode::Leader {
+                self.delivered += 1;
+            }
+            let effect = reader.record_delivery(offset..offset + 1, payload.len());
+            deliver(effect, payload);
         }
         cost
     }
 
+    /// Where the entry at `index` is in the cache of decoded entries.
+    fn cache_position(&self, index: u64) -> Option<usize> {
+        self.decoded.iter().rposition(|entry| entry.index == index)
+    }
+
+    /// Returns the decoded entry at `index`, from the cache or from the log. Decoding counts
+    /// against the read budget. `None` if the entry cannot be read.
     fn decode(
         &mut self,
         index: u64,
         reader: &Reader,
         log: &mut impl StreamLog,
     ) -> Option<Arc<DecodedEntry>> {
-        if let Some(at) = self
-            .decoded
-            .iter()
-            .rposition(|decoded| decoded.index == index)
-        {
-            let decoded = self.decoded.remove(at)?;
-            self.decoded.push_back(decoded.clone());
-            return Some(decoded);
+        if let Some(position) = self.cache_position(index) {
+            let entry = self.decoded.remove(position)?;
+            self.decoded.push_back(entry.clone());
+            return Some(entry);
         }
+
         let (time_ms, payload) = log.entry(index)?;
         let spans = log.stream().message_spans(index, &payload);
-        let decoded = Arc::new(DecodedEntry {
+        let entry = Arc::new(DecodedEntry {
             index,
             time_ms,
             payload,
             spans,
         });
-        // For chunks, nothing looks into the messages, and what is copied counts by itself.
-        self.read += decoded.cost() / if reader.chunk_bytes > 0 { 2 } else { 1 };
-        self.decoded.push_back(decoded.clone());
-        let mut bytes: usize = self.decoded.iter().map(|decoded| decoded.cost()).sum();
-        while bytes > DECODED_BYTES_MAX
-            && self.decoded.len() > 1
-            && let Some(oldest) = self.decoded.pop_front()
-        {
-            bytes -= oldest.cost();
+        if reader.chunk_bytes > 0 {
+            // For chunks, nothing looks into the messages, and what is copied counts by itself.
+            self.read_bytes += entry.cost() / 2;
+        } else {
+            self.read_bytes += entry.cost();
         }
-        Some(decoded)
+
+        self.decoded.push_back(entry.clone());
+        let mut cached_bytes: usize = self.decoded.iter().map(|entry| entry.cost()).sum();
+        while cached_bytes > DECODED_BYTES_MAX && self.decoded.len() > 1 {
+            cached_bytes -= self.decoded[0].cost();
+            self.decoded.pop_front();
+        }
+        Some(entry)
     }
 }
 
-/// The offset after the messages of the lost entry at `index`, which begin at `first`. If its chunk
-/// has further lost entries, the last of them is taken to have had all missing messages.
+/// Returns the unpacker for the bundle in `span`. It is reused from `slot` if that has the same
+/// bundle, and replaces the one in `slot` otherwise.
+fn open_bundle<'a>(
+    slot: &'a mut Option<OpenBundle>,
+    entry: &DecodedEntry,
+    span: &Span,
+) -> &'a mut Unpacker {
+    let is_open = slot
+        .as_ref()
+        .is_some_and(|open| open.entry_index == entry.index && open.start == span.start);
+    if !is_open {
+        *slot = None;
+    }
+    let bundle = slot.get_or_insert_with(|| OpenBundle {
+        entry_index: entry.index,
+        start: span.start,
+        unpacker: Unpacker::new(span.payload(&entry.payload)),
+    });
+    &mut bundle.unpacker
+}
+
+/// The offset after the messages of the lost entry at `index`, which begin at the offset `first`.
+/// `None` if an entry that is needed to work this out cannot be read.
+///
+/// The stream only knows where a chunk of its index ends, so the messages of the chunk's later
+/// entries are subtracted from that. If the chunk has several lost entries, the last of them is
+/// taken to have had all missing messages.
 pub(super) fn end_of_lost(log: &mut dyn StreamLog, index: u64, first: u64) -> Option<u64> {
     let stream = log.stream();
-    let (rest, mut end) = stream.rest_of_chunk(index);
-    if rest.iter().any(|later| stream.is_lost(*later)) {
+    let (later_entries, mut end) = stream.rest_of_chunk(index);
+    if later_entries.iter().any(|later| stream.is_lost(*later)) {
         return Some(first);
     }
-    for later in rest {
+    for later in later_entries {
         let (_, payload) = log.entry(later)?;
-        end -= log
-            .stream()
-            .message_spans(later, &payload)
-            .last()
-            .map_or(0, Span::after);
+        let spans = log.stream().message_spans(later, &payload);
+        end -= spans.last().map_or(0, Span::after);
     }
     Some(end)
 }
 
-/// A message to a session that is not a reply to a command.
+/// Builds a message to a session that is not a reply to one of its commands.
 fn unsolicited_reply(session: SessionId, kind: ReplyKind) -> Effect {
     Effect::Reply {
         session,
@@ -834,26 +859,97 @@ fn unsolicited_reply(session: SessionId, kind: ReplyKind) -> Effect {
     }
 }
 
-impl Reader {
-    fn matches(
-        &self,
-        payload: &Bytes,
-        value: Option<&[u8]>,
-        now_ms: u64,
-        cost: &mut usize,
-    ) -> bool {
-        self.filter
-            .as_ref()
-            .is_none_or(|filter| filter.matches(payload, value, now_ms, cost))
+impl ReaderId {
+    /// The range that contains the ids of all readers of `session`.
+    fn all_of(session: SessionId) -> RangeInclusive<Self> {
+        let id = |consumer| Self { session, consumer };
+        id(0)..=id(u32::MAX)
     }
 
-    /// Uses credit for a delivery of `len` bytes with the messages at these offsets.
-    fn delivery(&mut self, offsets: Range<u64>, len: usize) -> Effect {
+    /// Whether the stream still has this reader's consumer.
+    fn is_attached(self, machine: &dyn MessageMachine) -> bool {
+        let attach = machine.base().attached(self.session, self.consumer);
+        attach.is_some()
+    }
+}
+
+impl Reader {
+    /// Creates a reader at `offset`, with the credit from the session's request with this number.
+    /// `attach` is the command that has started the consumer.
+    fn new(
+        id: ReaderId,
+        mode: Mode,
+        offset: u64,
+        number: u64,
+        request: &ResyncConsumer,
+        attach: &Attach,
+    ) -> Self {
+        let filter = Filter::from_attach(attach);
+        let is_slow = filter.as_deref().is_some_and(Filter::has_expressions);
+        // A start time only counts until the first delivery.
+        let not_before_ms = match attach.from {
+            Some(from) if request.next == 1 => from.not_before_ms,
+            _ => 0,
+        };
+        Self {
+            id,
+            mode,
+            line: if is_slow { SLOW_LINE } else { PLAIN_LINE },
+            chunk_bytes: attach.chunk_bytes as usize,
+            next_delivery: request.next,
+            delivery_max: request.delivery_max,
+            grant: request.grant,
+            last_request: number,
+            bytes: request.bytes,
+            bytes_max: request.bytes_max,
+            delivered_end: offset,
+            position: offset,
+            reported_position: offset,
+            cursor: None,
+            not_before_ms,
+            filter,
+            sub_entry: None,
+        }
+    }
+
+    /// Takes the credit from the session's request with this number. The session does not repeat
+    /// credit that was confirmed, so a late copy of an older request must not reduce it.
+    fn update_credit(&mut self, number: u64, request: &ResyncConsumer) {
+        if request.grant.is_none() {
+            self.delivery_max = self.delivery_max.max(request.delivery_max);
+        } else if number > self.last_request {
+            self.delivery_max = request.delivery_max;
+            self.grant = request.grant;
+        }
+        self.last_request = self.last_request.max(number);
+        self.bytes_max = self.bytes_max.max(request.bytes_max);
+    }
+
+    /// If the reader has a start time, moves it past the messages of `entry` that are older.
+    fn skip_old_messages(&mut self, entry: &DecodedEntry, cursor: Cursor) {
+        if self.not_before_ms == 0 {
+            return;
+        }
+        let times = MessageTimes::of(&entry.payload, entry.time_ms);
+        let mut spans = entry.spans.iter();
+        match spans.find(|span| times.at(span.start) >= self.not_before_ms) {
+            Some(span) => {
+                self.position = self.position.max(cursor.first + span.before);
+                self.not_before_ms = 0;
+            }
+            None => self.position = self.position.max(cursor.end),
+        }
+    }
+
+    /// Uses credit for a delivery of `len` bytes with the messages at these offsets, and returns
+    /// the effect that makes the delivery.
+    fn record_delivery(&mut self, offsets: Range<u64>, len: usize) -> Effect {
         let effect = Effect::Deliver {
-            session: self.key.0,
-            consumer: self.key.1,
-            delivery_id: self.next,
-            get_seq: self.from,
+            session: self.id.session,
+            consumer: self.id.consumer,
+            delivery_id: self.next_delivery,
+            // For a stream, this field tells the session where the previous delivery has ended.
+            get_seq: self.delivered_end,
             seq: offsets.start,
             redelivered: false,
             is_early: false,
@@ -862,79 +958,94 @@ impl Reader {
             failed: 0,
             log_ref: LogRef::default(),
         };
-        self.next += 1;
+        self.next_delivery += 1;
         self.bytes += len as u64;
-        self.from = offsets.end;
-        self.reported = offsets.end;
+        self.delivered_end = offsets.end;
+        self.reported_position = offsets.end;
         effect
     }
 
-    /// Tells the session if a filter has skipped many messages.
+    /// Tells the session the reader's position, if its filter has skipped many messages.
     fn report_position(&mut self, deliver: &mut impl FnMut(Effect, Bytes)) {
-        if self.filter.is_some() && self.position.saturating_sub(self.reported) >= SKIPPED_MIN {
-            self.reported = self.position;
-            let passed = queue::ReaderPassed {
-                consumer: self.key.1,
-                next: self.next,
-                offset: self.position,
-            };
-            deliver(
-                unsolicited_reply(self.key.0, ReplyKind::ReaderPassed(passed)),
-                Bytes::new(),
-            );
+        let skipped = self.position.saturating_sub(self.reported_position);
+        if self.filter.is_none() || skipped < SKIPPED_MIN {
+            return;
         }
+        self.reported_position = self.position;
+        let passed = queue::ReaderPassed {
+            consumer: self.id.consumer,
+            next: self.next_delivery,
+            offset: self.position,
+        };
+        let reply = unsolicited_reply(self.id.session, ReplyKind::ReaderPassed(passed));
+        deliver(reply, Bytes::new());
     }
 
-    /// Returns the answer to the latest grant if it is due. A drain then drops the unused credit.
-    /// `next` is the stream's next offset.
-    fn finish_grant(&mut self, next: u64) -> Option<queue::Granted> {
-        let grant = self.grant.as_mut().filter(|grant| grant.echo > 0)?;
-        let last = self.next.saturating_sub(1);
-        let ready = next.saturating_sub(self.position);
+    /// Returns the answer to the latest grant of link credit, if one is due. A drain is only
+    /// answered when its credit or the stream's messages have run out, and drops the unused credit.
+    /// `stream_end` is the stream's next offset.
+    fn finish_grant(&mut self, stream_end: u64) -> Option<queue::Granted> {
+        let grant = self.grant.as_mut()?;
+        let is_answered = grant.echo == 0;
+        if is_answered {
+            return None;
+        }
+
+        let last_delivery = self.next_delivery.saturating_sub(1);
+        let ready = stream_end.saturating_sub(self.position);
         if grant.drain {
-            if last < grant.upto && ready > 0 {
+            if last_delivery < grant.upto && ready > 0 {
                 return None;
             }
-            self.delivery_max = last;
+            self.delivery_max = last_delivery;
         }
         Some(queue::Granted {
             consumer: grant.consumer,
             echo: std::mem::take(&mut grant.echo),
-            last,
+            last: last_delivery,
             ready,
         })
     }
 
+    /// Whether the session accepts another delivery from this replica.
     fn has_credit(&self) -> bool {
-        self.next <= self.delivery_max && self.bytes < self.bytes_max && self.mode != Mode::Ended
+        self.next_delivery <= self.delivery_max
+            && self.bytes < self.bytes_max
+            && self.mode != Mode::Ended
     }
 
-    /// Whether the reader has credit, and the stream has messages from its position on. `next` is
-    /// the stream's next offset.
-    fn may_read(&self, next: u64) -> bool {
-        self.has_credit() && self.position < next
+    /// Whether the reader has credit, and the stream has messages from its position on.
+    /// `stream_end` is the stream's next offset.
+    fn may_read(&self, stream_end: u64) -> bool {
+        self.has_credit() && self.position < stream_end
     }
 
     /// Finds the log entry with the message at the reader's position. If that is not the entry of
     /// the current cursor, the returned cursor's `end` is a placeholder until the entry is decoded.
-    fn find(&mut self, stream: &Stream) -> Option<Cursor> {
+    fn find_entry(&mut self, stream: &Stream) -> Option<Cursor> {
+        // Retention may have removed the messages at the reader's position.
         if self.position < stream.first() {
             self.position = stream.first();
             self.cursor = None;
         }
-        let known = match self.cursor {
-            Some(cursor) if self.position < cursor.end => Some(cursor),
-            Some(cursor) => stream.entry_after(cursor.index).map(|index| Cursor {
-                index,
-                first: cursor.end,
-                end: cursor.end,
-            }),
-            None => None,
-        };
-        known.or_else(|| {
-            let (index, first) = stream.entry_before(self.position)?;
-            let end = first;
-            Some(Cursor { index, first, end })
+
+        if let Some(cursor) = self.cursor {
+            if self.position < cursor.end {
+                return Some(cursor);
+            }
+            if let Some(index) = stream.entry_after(cursor.index) {
+                return Some(Cursor {
+                    index,
+                    first: cursor.end,
+                    end: cursor.end,
+                });
+            }
+        }
+        let (index, first) = stream.entry_before(self.position)?;
+        Some(Cursor {
+            index,
+            first,
+            end: first,
         })
     }
 }

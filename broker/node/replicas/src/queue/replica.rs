@@ -7,13 +7,13 @@
 //!
 //! It uses no actor and no clock: its shell, `actor.rs`, passes in messages and the time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::group::shell::{GroupShell, Io, Output};
-use warren_cluster::group::{Error, Event, GroupCore, Payload, READING_TICKS, Role};
+use warren_cluster::group::{Error, Event, GroupCore, READING_TICKS, Role};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::budget::NodeMemory;
 use warren_directory::directory::{Directory, Inbound, LeaderEpoch, leader_is};
@@ -23,35 +23,40 @@ use warren_directory::statistics::{QueueReport, Reporter};
 use warren_machines::base::{AnyMachine, Effect, LogRef, Losses, MessageMachine, RepeatCause};
 use warren_machines::metadata::Queue;
 use warren_machines::queue::Preview;
+use warren_proto::group::Digest;
 use warren_proto::node::{Digests, ReplicaStatus, node_message::Kind};
 use warren_proto::queue;
 use warren_proto::record::{self, Command, batches, system};
 
 use self::backup::Backup;
 pub(super) use self::lifecycle::{Leftovers, Waking};
+use self::log_reader::LogReader;
 use self::propose::Proposals;
+use self::questions::WaitingQuestion;
+use self::reads::ReadAnswer;
 pub use self::reclaim::IDLE_LOG_BYTES_MAX;
 use self::reclaim::Reclaim;
 use super::affinity::{Affinity, Streak};
 use super::credit::Credit;
-use super::dead_letters::{DeadLetterPublisher, MessageSource};
+use super::dead_letters::DeadLetterPublisher;
 use super::demand::DemandWatchers;
 use super::ending::Ending;
 use super::outbox::Outbox;
 use super::pending::PendingBatches;
 use super::placement::{PlacementPlan, TransferReason};
-use super::readers::StreamLog;
 use super::report::HeadTimestamp;
+use super::schedule::earliest;
 use super::tail::Tail;
 use super::unreachable::UnreachableNodes;
 use super::utilisation::Utilisation;
-use super::{Deadline, Driver};
+use super::{Deadline, Driver, NextWake};
 
 mod backup;
 mod damage;
 mod describe;
 pub(super) mod early;
 mod lifecycle;
+mod log_reader;
 mod members;
 mod propose;
 mod questions;
@@ -69,16 +74,19 @@ pub struct QueueReplica {
     directory: Arc<Directory>,
     metadata: MetadataClient,
     io: Io,
+    /// The Raft group, with the state machine in it.
     shell: GroupShell<AnyMachine>,
+    /// What the last poll of the group has returned, until it is performed.
     outputs: Vec<Output<Effect>>,
     outbox: Outbox,
     dead_letters: DeadLetterPublisher,
     pending: PendingBatches,
     credit: Credit,
     driver: Box<dyn Driver>,
+    /// Creates the driver for a new term or role.
     new_driver: fn() -> Box<dyn Driver>,
-    /// What is left of [`READING_TICKS`] since the last local read. The group counts them only for
-    /// a leader.
+    /// How many of the [`READING_TICKS`] after the last local read are left. The group itself
+    /// counts them only for a leader.
     reading_ticks: u32,
     /// Resync requests that wait until this replica is the leader.
     pending_resyncs: Vec<queue::Resync>,
@@ -90,30 +98,32 @@ pub struct QueueReplica {
     /// A copy of the machine that runs ahead of the commit, if the driver keeps one.
     preview: Option<Box<Preview>>,
     /// Whether a leader transfer is about to begin.
-    is_leaving: bool,
-    answers: reads::Answers,
+    is_transfer_imminent: bool,
+    /// The answers to reads that wait for a confirmation of leadership, ordered by its round.
+    read_answers: VecDeque<ReadAnswer>,
     placement: PlacementPlan,
+    /// When the leader moves to the node of its clients. `None` if it never does.
     affinity: Option<Affinity>,
     streak: Streak,
     /// When to check again whether the sessions still exist, ascending.
     session_checks_ms: Vec<u64>,
     unreachable_nodes: UnreachableNodes,
-    /// While this leader's report of lost entries is not applied: the queue's losses before it.
+    /// The queue's losses before this leader's report of lost entries. `None` once that is applied.
     losses_before: Option<Losses>,
     /// The entries that this leader has found partly lost, with their holes.
     partial_entries: BTreeMap<u64, Vec<std::ops::Range<usize>>>,
-    /// This is the only replica, its store may have forgotten entries, and the machine has not been
-    /// told.
+    /// Whether this is the only replica, its store may have forgotten entries, and the machine has
+    /// not been told.
     may_be_truncated: bool,
     reclaim: Reclaim,
     /// The consumer utilisation, measured while this replica leads.
     utilisation: Utilisation,
     reporter: Reporter,
-    /// Since when this replica knows of no leader that serves.
+    /// Since when this replica has known no working leader.
     leaderless_since_ms: Option<u64>,
-    /// Whether this replica has applied all entries that it has from other leaders. They may have
-    /// confirmed any of those.
-    is_level: bool,
+    /// Whether this replica has applied all entries that it has from other leaders. Those leaders
+    /// may have confirmed any of them to a publisher.
+    is_caught_up: bool,
     /// The cached timestamp of the head message; `None` if statistics reports leave it out.
     head_timestamp: Option<HeadTimestamp>,
     tail: Tail,
@@ -121,72 +131,40 @@ pub struct QueueReplica {
     backups: BTreeMap<u64, Backup>,
     demand: DemandWatchers,
     ending: Ending,
-    /// The operators' questions that wait for the disk, each with the index of the entry that it
-    /// needs, or for an election or a commit.
-    questions: Vec<(Option<u64>, Inbound)>,
-    /// Questions wait until this leader has applied this entry, which has the acknowledgements that
-    /// came before them.
+    /// The operators' questions that wait for the disk, an election or a commit.
+    questions: Vec<WaitingQuestion>,
+    /// Questions wait until this leader has applied the entry at this index. It has the
+    /// acknowledgements that arrived before them.
     awaited_index: u64,
 }
 
 impl QueueReplica {
     /// Handles one message. Must not be called again after [`Inbound::Stop`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be read or written.
     pub fn handle(&mut self, message: Inbound, now_ms: u64) -> Result<(), Error> {
         match message {
-            Inbound::Group(Event::Fetched) => return self.fetched(now_ms),
-            Inbound::Group(event) => {
-                let (up, down) = match event {
-                    Event::PeerUp(node) => (Some(node), None),
-                    Event::PeerDown(node) => (None, Some(node)),
-                    _ => (None, None),
-                };
-                if up.is_some() && !self.shell.core().reaches_majority() {
-                    self.unreachable_nodes.restart(now_ms);
-                }
-                self.shell.handle(event);
-                if let Some(node) = up {
-                    self.unreachable_nodes.remove(node);
-                    self.check_placement(TransferReason::Automatic, now_ms);
-                }
-                if let Some(node) = down {
-                    self.unreachable_nodes.insert(node, now_ms);
-                }
+            Inbound::Group(Event::Fetched) => return self.on_fetched(now_ms),
+            Inbound::Group(Event::PeerUp(node)) => self.on_peer_up(node, now_ms),
+            Inbound::Group(Event::PeerDown(node)) => {
+                self.shell.handle(Event::PeerDown(node));
+                self.unreachable_nodes.insert(node, now_ms);
             }
-            Inbound::Placed(queue) => {
-                self.queue = queue;
-                let survivors = self.queue.founders().to_vec();
-                let recovery_epoch = self.queue.recovery_epoch();
-                self.shell
-                    .core_mut()
-                    .force_recovery(&survivors, recovery_epoch);
-                self.check_placement(TransferReason::Requested, now_ms);
-            }
+            Inbound::Group(event) => self.shell.handle(event),
+            Inbound::Placed(queue) => self.on_placed(queue, now_ms),
             Inbound::ReplicaQuery(from) => {
-                let group = self.group();
-                let placement_epoch = self.queue.placement_epoch();
-                self.directory.tell(
-                    from,
-                    Kind::ReplicaStatus(ReplicaStatus {
-                        group,
-                        placement_epoch,
-                    }),
-                );
-            }
-            // Epoch 0 after a forced recovery: the sender is a replica that the recovery abandoned,
-            // and it has only now learned of the recovery. Sessions on its node may have ended in
-            // the meantime.
-            Inbound::ReplicaStatus {
-                placement_epoch: 0, ..
-            } if self.was_recovered() => {
-                if self.role == Role::Leader {
-                    self.check_sessions(None);
-                    self.schedule_session_checks(now_ms);
-                }
+                let status = ReplicaStatus {
+                    group: self.group(),
+                    placement_epoch: self.queue.placement_epoch(),
+                };
+                self.directory.tell(from, Kind::ReplicaStatus(status));
             }
             Inbound::ReplicaStatus {
                 node,
                 placement_epoch,
-            } => self.placement.replica_created(node, placement_epoch),
+            } => self.on_replica_status(node, placement_epoch, now_ms),
             Inbound::DrainChanged(_) => {
                 self.shell.handle(self.directory.sick_nodes_event());
                 self.check_placement(TransferReason::Requested, now_ms);
@@ -208,7 +186,7 @@ impl QueueReplica {
             }
             Inbound::Resync(request) => {
                 self.follow_clients(request.session(), now_ms);
-                self.resync(request)?;
+                self.on_resync(request)?;
             }
             Inbound::IncarnationEnded { node, incarnation } => {
                 // Only the leader ends sessions. A replica that leads later finds the ended ones in
@@ -217,39 +195,10 @@ impl QueueReplica {
                     self.end_sessions_of(node, incarnation);
                 }
             }
-            Inbound::PeerLinkReset(node) => {
-                self.shell.handle(Event::PeerLinkReset(node));
-                self.outbox.on_peer_link_reset(node);
-                if self.role == Role::Leader {
-                    // The node may have missed this replica's leader announcement, and everything
-                    // that was sent to it since.
-                    let machine = self.shell.core().machine();
-                    if machine
-                        .base()
-                        .sessions()
-                        .any(|session| session.node == node)
-                    {
-                        self.outbox.announce_to(node);
-                    }
-                    self.check_sessions(Some(node));
-                    self.repeat_notices()?;
-                    self.schedule_session_checks(now_ms);
-                }
-            }
+            Inbound::PeerLinkReset(node) => self.on_peer_link_reset(node, now_ms)?,
             Inbound::PeerLinkWritable(node) => self.outbox.on_peer_link_writable(node),
             Inbound::LeaderQuery { from, .. } => self.tell_leader(from),
-            Inbound::Compare(from, digest) => {
-                let digests = Vec::from_iter(self.shell.core_mut().compare(from, &digest));
-                if !digests.is_empty() {
-                    self.directory.tell(
-                        from,
-                        Kind::Digests(Digests {
-                            digests,
-                            is_answer: true,
-                        }),
-                    );
-                }
-            }
+            Inbound::Compare(from, digest) => self.on_digest(from, &digest),
             Inbound::Configured(queue) => {
                 self.update_queue(queue);
                 self.propose_settings();
@@ -259,22 +208,19 @@ impl QueueReplica {
             | Inbound::Query { .. }
             | Inbound::Backup { .. }
             | Inbound::Tail { .. } => {
-                self.awaited_index = self.end_deferral(now_ms).unwrap_or(self.awaited_index);
-                self.ask(message, now_ms)?;
+                if let Some(last_index) = self.end_deferral(now_ms) {
+                    self.awaited_index = last_index;
+                }
+                self.handle_question(message, now_ms)?;
             }
             Inbound::DeadLetterEvent(session, event) => {
-                self.dead_letters.on_event(session, *event, now_ms)
+                self.dead_letters.on_event(session, *event, now_ms);
             }
             Inbound::WatchDemand(watcher) => self.demand.add(watcher),
             Inbound::Stop { delete } => {
                 self.dead_letters.stop();
                 if delete {
-                    if self.role == Role::Leader {
-                        self.reporter.hurry();
-                        self.report(now_ms);
-                    }
-                    self.directory.statistics().queue_deleted(&self.queue);
-                    self.shell.drop_group();
+                    self.delete_replica(now_ms);
                 }
                 self.reporter.step_down(self.queue.group);
                 return Ok(());
@@ -283,10 +229,10 @@ impl QueueReplica {
         self.drive(now_ms)
     }
 
-    /// Goes on with everything that has waited for the disk.
-    fn fetched(&mut self, now_ms: u64) -> Result<(), Error> {
+    /// Goes on with everything that has waited for entries to be read from the disk.
+    fn on_fetched(&mut self, now_ms: u64) -> Result<(), Error> {
         self.shell.handle(Event::Fetched);
-        if self.driver.is_local() {
+        if self.driver.has_local_readers() {
             self.reading_ticks = READING_TICKS;
         }
         self.drive(now_ms)?;
@@ -298,15 +244,92 @@ impl QueueReplica {
         Ok(())
     }
 
+    fn on_peer_up(&mut self, node: NodeId, now_ms: u64) {
+        // Without a majority, this node may have been the one that was cut off.
+        if !self.core().reaches_majority() {
+            self.unreachable_nodes.restart_timeouts(now_ms);
+        }
+        self.shell.handle(Event::PeerUp(node));
+        self.unreachable_nodes.remove(node);
+        self.check_placement(TransferReason::Automatic, now_ms);
+    }
+
+    /// Adopts a new placement of the queue's replicas, which may include a forced recovery.
+    fn on_placed(&mut self, queue: Arc<Queue>, now_ms: u64) {
+        self.queue = queue;
+        let survivors = self.queue.founders();
+        let recovery_epoch = self.queue.recovery_epoch();
+        self.shell
+            .core_mut()
+            .force_recovery(survivors, recovery_epoch);
+        self.check_placement(TransferReason::Requested, now_ms);
+    }
+
+    /// Handles a node's report that it has a replica, and knows the placement `placement_epoch`.
+    fn on_replica_status(&mut self, node: NodeId, placement_epoch: u64, now_ms: u64) {
+        // Epoch 0 after a forced recovery means that the recovery abandoned the sender, which has
+        // only now learned of it. Sessions on its node may have ended in the meantime.
+        let was_abandoned = placement_epoch == 0 && self.was_recovered();
+        if !was_abandoned {
+            self.placement.replica_created(node, placement_epoch);
+        } else if self.role == Role::Leader {
+            self.check_sessions(None);
+            self.schedule_session_checks(now_ms);
+        }
+    }
+
+    /// Makes up for what a broken peer link may have lost: this replica's announcement that it
+    /// leads, and everything that was sent to `node` since.
+    fn on_peer_link_reset(&mut self, node: NodeId, now_ms: u64) -> Result<(), Error> {
+        self.shell.handle(Event::PeerLinkReset(node));
+        self.outbox.on_peer_link_reset(node);
+        if self.role != Role::Leader {
+            return Ok(());
+        }
+
+        if has_session_on(self.machine(), node) {
+            self.outbox.announce_to(node);
+        }
+        self.check_sessions(Some(node));
+        self.repeat_notices()?;
+        self.schedule_session_checks(now_ms);
+        Ok(())
+    }
+
+    /// Compares this replica with the digest of a dormant peer, and answers if the group has to.
+    fn on_digest(&mut self, from: NodeId, digest: &Digest) {
+        if let Some(own_digest) = self.shell.core_mut().compare(from, digest) {
+            let answer = Digests {
+                digests: vec![own_digest],
+                is_answer: true,
+            };
+            self.directory.tell(from, Kind::Digests(answer));
+        }
+    }
+
+    /// Deletes the replica's log because its queue is deleted. A leader reports its last counts.
+    fn delete_replica(&mut self, now_ms: u64) {
+        if self.role == Role::Leader {
+            self.reporter.hurry();
+            self.report_statistics(now_ms);
+        }
+        self.directory.statistics().queue_deleted(&self.queue);
+        self.shell.drop_group();
+    }
+
     /// Advances Raft's timers. Must be called every 100 ms while [`QueueReplica::needs_ticks`]
     /// returns true.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be read or written.
     pub fn tick(&mut self, now_ms: u64) -> Result<(), Error> {
         if self.shell.core().may_have_lost_log() && self.is_only_replica() {
             self.may_be_truncated = true;
             self.shell.core_mut().resume_alone();
         }
         if self.shell.core().is_repairing() {
-            self.name_holders();
+            self.set_repair_holders();
         }
         self.reading_ticks = self.reading_ticks.saturating_sub(1);
         self.shell.handle(Event::Tick);
@@ -322,75 +345,73 @@ impl QueueReplica {
             || self.reading_ticks > 0
     }
 
-    /// When to call [`QueueReplica::wake`]: at the next deadline of the state machine, and at the
-    /// next time that other work is due. `None` if nothing is due.
-    pub fn next_wake(&mut self, now_ms: u64) -> Option<(Option<Deadline>, Option<u64>)> {
+    /// When to call [`QueueReplica::wake`]. Only a leader has a deadline of the state machine.
+    pub fn next_wake(&mut self, now_ms: u64) -> NextWake {
         if self.role != Role::Leader {
-            let times = [
-                self.reclaim.due_ms(),
-                self.driver
-                    .next_wake_ms(self.machine(), now_ms)
-                    .filter(|_| self.driver.is_local()),
-            ];
-            return times
-                .into_iter()
-                .flatten()
-                .min()
-                .map(|due_ms| (None, Some(due_ms)));
+            let local_read_ms = if self.driver.has_local_readers() {
+                self.driver.next_wake_ms(self.machine(), now_ms)
+            } else {
+                None
+            };
+            return NextWake {
+                deadline: None,
+                check_ms: earliest([self.reclaim.due_ms(), local_read_ms]),
+            };
         }
-        let check_ms = [
-            self.next_check_ms(now_ms),
+
+        let check_ms = earliest([
+            self.next_leader_work_ms(now_ms),
             self.reporter.next_check_ms(),
             self.reclaim.due_ms(),
-        ];
-        let check_ms = check_ms
-            .into_iter()
-            .flatten()
-            .chain(self.backups.values().map(|backup| backup.check_ms))
-            .min();
+            self.backups.values().map(|backup| backup.check_ms).min(),
+        ]);
         let core = self.shell.core_mut();
-        let deadline_ms = core.machine().next_deadline();
-        let deadline = deadline_ms.map(|deadline_ms| Deadline {
+        let deadline = core.machine().next_deadline().map(|deadline_ms| Deadline {
             deadline_ms,
             at_ms: core.local_time_ms(deadline_ms, now_ms),
         });
-        Some((deadline, check_ms))
+        NextWake { deadline, check_ms }
     }
 
-    /// When a leader has work that cannot be done ahead of time.
-    fn next_check_ms(&self, now_ms: u64) -> Option<u64> {
-        let disconnected = self.disconnected_timeout_ms();
-        let times = [
-            self.proposals.next_ms.map(|at_ms| at_ms.max(now_ms)),
+    /// When the leader next has work that cannot be done ahead of time. While it has any, it does
+    /// not fall dormant.
+    fn next_leader_work_ms(&self, now_ms: u64) -> Option<u64> {
+        let proposal_ms = self.proposals.next_ms;
+        let session_check_ms = self.session_checks_ms.first().copied();
+        let node_timeout_ms = self
+            .disconnected_timeout_ms()
+            .and_then(|timeout_ms| self.unreachable_nodes.next_timeout_ms(timeout_ms));
+        earliest([
+            proposal_ms.map(|at_ms| at_ms.max(now_ms)),
             self.dead_letters.next_tick_ms(self.machine(), now_ms),
-            self.session_checks_ms
-                .first()
-                .map(|at_ms| (*at_ms).max(now_ms)),
+            session_check_ms.map(|at_ms| at_ms.max(now_ms)),
             self.outbox.is_pausing().then_some(now_ms),
-            disconnected.and_then(|timeout_ms| self.unreachable_nodes.next_timeout_ms(timeout_ms)),
+            node_timeout_ms,
             self.driver.next_wake_ms(self.machine(), now_ms),
             self.ending.next_check_ms(),
             self.placement.next_check_ms(),
-        ];
-        times.into_iter().flatten().min()
+        ])
     }
 
     /// Does the work that waited for the queue's timer. Must be called at the times that
-    /// [`QueueReplica::next_wake`] returns. `is_due` says whether the machine's deadline has passed
-    /// and no entry was requested for it yet.
-    pub fn wake(&mut self, is_due: bool, now_ms: u64) -> Result<(), Error> {
+    /// [`QueueReplica::next_wake`] returns. `needs_entry` says whether the machine's deadline has
+    /// passed and no log entry was requested for it yet.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be read or written.
+    pub fn wake(&mut self, needs_entry: bool, now_ms: u64) -> Result<(), Error> {
         self.outbox.end_pause();
-        if is_due && self.role == Role::Leader {
+        if needs_entry && self.role == Role::Leader {
             self.pending.push(system(&Command::Tick));
         }
-        if self
-            .session_checks_ms
-            .first()
-            .is_some_and(|at_ms| *at_ms <= now_ms)
-        {
+
+        let next_session_check = self.session_checks_ms.first();
+        if next_session_check.is_some_and(|at_ms| *at_ms <= now_ms) {
             self.session_checks_ms.retain(|at_ms| *at_ms > now_ms);
             self.check_sessions(None);
         }
+
         self.expire_backups(now_ms);
         if self.role == Role::Leader {
             self.with_driver(|driver, replica| driver.wake(replica, now_ms));
@@ -400,14 +421,14 @@ impl QueueReplica {
         self.drive(now_ms)
     }
 
-    /// Whether the driver's slow work waits for [`QueueReplica::filter`].
+    /// Whether the driver has slow work that waits for [`QueueReplica::run_filters`].
     pub(super) fn awaits_filter_turn(&self) -> bool {
-        self.driver.awaits_turn()
+        self.driver.awaits_slow_turn()
     }
 
-    /// Gives that work one turn.
-    pub(super) fn filter(&mut self, now_ms: u64) -> Result<(), Error> {
-        self.driver.begin_turn();
+    /// Gives the driver's slow work, such as a stream's filter expressions, one turn.
+    pub(super) fn run_filters(&mut self, now_ms: u64) -> Result<(), Error> {
+        self.driver.begin_slow_turn();
         self.drive(now_ms)
     }
 
@@ -416,10 +437,11 @@ impl QueueReplica {
     pub(super) fn abandon(mut self) -> Option<QueueReport> {
         self.dead_letters.stop();
         self.reporter.step_down(self.queue.group);
-        self.own_counts()
+        self.leaderless_report()
     }
 
-    /// See [`GroupShell::discard_log`]. Only [`QueueReplica::abandon`] may follow.
+    /// Deletes the replica's log to make room for a snapshot from the leader. Only
+    /// [`QueueReplica::abandon`] may be called afterwards.
     pub(super) fn discard_log(&mut self) {
         self.shell.discard_log();
     }
@@ -447,35 +469,48 @@ impl QueueReplica {
         &**self.shell.core().machine()
     }
 
+    /// The client through which this replica reads and changes the metadata.
     pub fn metadata(&self) -> &MetadataClient {
         &self.metadata
     }
 
-    /// The node's budget for what only makes deliveries faster.
-    pub(super) fn previews(&self) -> &NodeMemory {
+    /// The node's memory budget for data that only makes deliveries faster, such as previews.
+    pub(super) fn preview_budget(&self) -> &NodeMemory {
         self.directory.previews()
     }
 
-    /// Has the leader propose a batch of system commands.
+    /// Queues a batch of system commands for the leader's next log entry.
     pub fn submit(&mut self, batch: Bytes) {
         self.pending.push(batch);
     }
 
-    /// A message's publish payload. `None` if it is being fetched: the driver then works again when
-    /// it is there.
+    /// Reads a message's publish payload. Returns `None` if it is lost or is being fetched from the
+    /// disk. After a fetch, [`Driver::work`] is called again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be read.
     pub fn read(&mut self, at: LogRef) -> Result<Option<Bytes>, Error> {
-        let mut log = Log::of(&mut self.shell);
+        let mut log = LogReader::new(&mut self.shell);
         let Poll::Ready(payload) = log.poll(at) else {
             return Ok(None);
         };
-        log.end().map(|()| payload)
+        log.finish()?;
+        Ok(payload)
     }
 
-    /// The log, the outbox, and the term.
-    pub(super) fn log_and_outbox(&mut self) -> (Log<'_>, &mut Outbox, u64) {
-        (Log::of(&mut self.shell), &mut self.outbox, self.term)
+    /// The Raft term as of the last change of role or term that the replica has acted on.
+    pub(super) fn term(&self) -> u64 {
+        self.term
     }
 
+    /// Borrows the log and the outbox at once, for a driver that delivers what it reads.
+    pub(super) fn log_and_outbox(&mut self) -> (LogReader<'_>, &mut Outbox) {
+        (LogReader::new(&mut self.shell), &mut self.outbox)
+    }
+
+    /// Calls `act` with the driver and the replica. The driver is taken out of the replica
+    /// meanwhile, so that both can be borrowed mutably.
     fn with_driver<T>(&mut self, act: impl FnOnce(&mut dyn Driver, &mut Self) -> T) -> T {
         let mut driver = std::mem::replace(&mut self.driver, Box::new(()));
         let result = act(&mut *driver, self);
@@ -494,31 +529,26 @@ impl QueueReplica {
         self.report_unreachable_nodes(now_ms);
         self.report_truncation();
         self.propose_and_perform(now_ms)?;
+
         // Each call sends only a limited number of dead letters, so that they do not hold up other
         // work.
         if let Some(batch) = self.send_dead_letters(now_ms)? {
             self.pending.push(batch);
             self.propose_and_perform(now_ms)?;
         }
-        while self.role == Role::Leader
-            && let Some(end) = self.ending.advance(
-                (&self.queue, &**self.shell.core().machine()),
-                self.outbox.has_announced_end(),
-                &self.metadata,
-                now_ms,
-            )
-        {
-            self.pending.push(end);
+        while let Some(command) = self.advance_deletion(now_ms) {
+            self.pending.push(command);
             self.propose_and_perform(now_ms)?;
         }
+
         self.resume_questions(now_ms)?;
         self.reclaim.schedule(self.shell.core(), now_ms);
-        let has_waiting_messages = self.shell.core().machine().backlog() > 0;
-        self.utilisation.note(has_waiting_messages, now_ms);
+        let has_waiting_messages = self.machine().backlog() > 0;
+        self.utilisation.record(has_waiting_messages, now_ms);
         if self.role == Role::Leader {
-            self.is_level = true;
+            self.is_caught_up = true;
             self.watch_backups(now_ms);
-            self.report(now_ms);
+            self.report_statistics(now_ms);
         } else {
             self.report_without_leader(now_ms);
         }
@@ -526,108 +556,143 @@ impl QueueReplica {
         Ok(())
     }
 
+    /// On the leader, takes the next step of the queue's deletion if one is due. Returns the
+    /// command to propose, if the step is one.
+    fn advance_deletion(&mut self, now_ms: u64) -> Option<Bytes> {
+        if self.role != Role::Leader {
+            return None;
+        }
+        self.ending.advance(
+            &self.queue,
+            &**self.shell.core().machine(),
+            self.outbox.has_announced_end(),
+            &self.metadata,
+            now_ms,
+        )
+    }
+
     /// Sends dead letters. Returns the command that removes those that are done.
     fn send_dead_letters(&mut self, now_ms: u64) -> Result<Option<Bytes>, Error> {
         // Dead letters are sent through a session of this node's process. Until the node has caught
         // up with the metadata, the cluster may not know this process, and then nobody would end
         // the session if it failed.
-        if self.role != Role::Leader
-            || !self.directory.is_up_to_date()
-            || self.losses_before.is_some()
-        {
+        if self.role != Role::Leader || !self.directory.is_up_to_date() || self.awaits_losses() {
             return Ok(None);
         }
-        let mut log = Log::of(&mut self.shell);
-        let delivered = self.dead_letters.work(&mut log, now_ms);
-        log.end()?;
-        Ok(delivered)
+        let mut log = LogReader::new(&mut self.shell);
+        let removal = self.dead_letters.work(&mut log, now_ms);
+        log.finish()?;
+        Ok(removal)
     }
 
+    /// Proposes waiting commands, polls the group, performs its outputs and sends the results to
+    /// the sessions. Repeats that until none of these steps makes new work.
     fn propose_and_perform(&mut self, now_ms: u64) -> Result<(), Error> {
         loop {
             self.propose(now_ms);
             self.reconfigure(now_ms);
             self.shell.poll(&mut self.outputs)?;
-            for id in self.pending.take_discarded() {
-                self.credit.remove(id);
-                METRICS.discarded_batches.inc();
-            }
-            self.credit.applied(self.shell.status().applied);
-            self.outbox.recovery_epoch = self.shell.core().recovery_epoch();
-            self.outbox.credit = if self.role == Role::Follower {
-                0
-            } else {
-                self.credit.per_session()
-            };
-            if self.outputs.is_empty() {
-                self.send_deferred()?;
-                if self.role == Role::Leader {
-                    self.note_losses();
-                }
-                let has_request = (self.role == Role::Leader || self.driver.is_local())
-                    && self.with_driver(|driver, replica| driver.work(replica, now_ms))?;
-                self.send_answers()?;
-                self.demand.tell(|| {
-                    if self.role == Role::Leader {
-                        self.shell.core().machine().demand()
-                    } else {
-                        0
-                    }
-                });
-                let mut gone = self.outbox.flush();
-                gone.retain(|_| self.role != Role::Follower);
-                if gone.is_empty() && !has_request {
-                    return Ok(());
-                }
-                for session in gone {
-                    self.pending.push(system(&Command::SessionDown(session)));
-                }
-            } else {
+            self.update_credit();
+            self.outbox.recovery_epoch = self.core().recovery_epoch();
+            if !self.outputs.is_empty() {
                 let outputs = std::mem::take(&mut self.outputs);
                 self.perform(outputs, now_ms)?;
+                continue;
+            }
+
+            self.send_deferred()?;
+            if self.role == Role::Leader {
+                self.count_lost_messages();
+            }
+            let mut has_new_work = self.run_driver(now_ms)?;
+            self.send_read_answers()?;
+            self.demand.notify(|| match self.role {
+                Role::Leader => self.shell.core().machine().demand(),
+                Role::Elected | Role::Follower => 0,
+            });
+
+            let ended_sessions = self.outbox.flush();
+            if self.role != Role::Follower {
+                for session in ended_sessions {
+                    self.pending.push(system(&Command::SessionDown(session)));
+                    has_new_work = true;
+                }
+            }
+            if !has_new_work {
+                return Ok(());
             }
         }
     }
 
-    /// Sends the replies and deliveries that were deferred because a peer link was full, or for the
-    /// disk.
+    /// Frees the credit of the batches that were applied or discarded, and sets the credit that the
+    /// outbox announces to sessions.
+    fn update_credit(&mut self) {
+        for id in self.pending.take_discarded() {
+            self.credit.remove(id);
+            METRICS.discarded_batches.inc();
+        }
+        self.credit.record_applied(self.shell.status().applied);
+        self.outbox.credit = if self.role == Role::Follower {
+            0
+        } else {
+            self.credit.per_session()
+        };
+    }
+
+    /// Lets the driver work, if this replica leads or has local readers. Returns whether there is
+    /// something new to propose or to poll.
+    fn run_driver(&mut self, now_ms: u64) -> Result<bool, Error> {
+        if self.role != Role::Leader && !self.driver.has_local_readers() {
+            return Ok(false);
+        }
+        self.with_driver(|driver, replica| driver.work(replica, now_ms))
+    }
+
+    /// Sends the replies and deliveries that were deferred, because a peer link was full or their
+    /// messages had to be fetched from the disk.
     fn send_deferred(&mut self) -> Result<(), Error> {
         if !self.outbox.can_send_deferred() {
             return Ok(());
         }
-        let mut log = Log::of(&mut self.shell);
+        let mut log = LogReader::new(&mut self.shell);
         self.outbox.send_deferred(|at| log.poll(at));
-        log.end()
+        log.finish()
     }
 
-    /// Repeats what sessions have yet to act on, because a peer link may have lost it.
+    /// Repeats the notices that sessions have yet to act on, because a peer link may have lost
+    /// them.
     fn repeat_notices(&mut self) -> Result<(), Error> {
         let mut effects = Vec::new();
         self.machine()
             .repeat_notices(RepeatCause::PossibleLoss, &mut effects);
-        effects
-            .into_iter()
-            .try_for_each(|effect| self.effect(effect))
+        for effect in effects {
+            self.send_effect(effect)?;
+        }
+        Ok(())
     }
 
-    /// After a failed read, the remaining effects are dropped. The preview and the role still
-    /// follow the group, because the replica goes on until its repair begins.
+    /// Performs the outputs of one poll of the group, and returns the first error.
+    ///
+    /// After a failed read, the remaining effects of the machine are dropped. The preview and the
+    /// role still follow the group, because the replica goes on until its repair begins.
     fn perform(&mut self, outputs: Vec<Output<Effect>>, now_ms: u64) -> Result<(), Error> {
         let mut result = Ok(());
         for output in outputs {
             match output {
                 // The same poll has begun a repair, and the log cannot be read.
-                Output::Machine(_) if self.shell.core().is_repairing() => {}
-                Output::Machine(effect)
-                    if self
-                        .preview
-                        .as_mut()
-                        .is_some_and(|preview| preview.was_sent(&effect))
-                        || result.is_err() => {}
-                Output::Machine(effect) => result = self.effect(effect),
+                Output::Machine(_) if self.core().is_repairing() => {}
+                Output::Machine(effect) => {
+                    let was_sent_early = match &mut self.preview {
+                        Some(preview) => preview.was_sent(&effect),
+                        None => false,
+                    };
+                    if !was_sent_early && result.is_ok() {
+                        result = self.send_effect(effect);
+                    }
+                }
                 Output::Role { role, term, leader } => {
-                    let changed = self.role_changed(role, term, leader, now_ms);
-                    result = result.and(changed);
+                    let role_result = self.on_role_changed(role, term, leader, now_ms);
+                    result = result.and(role_result);
                 }
                 // A snapshot install or a membership change needs no action: sessions only see the
                 // leader's state.
@@ -637,120 +702,143 @@ impl QueueReplica {
         result
     }
 
-    fn effect(&mut self, effect: Effect) -> Result<(), Error> {
-        let mut log = Log::of(&mut self.shell);
+    /// Adds an effect of the machine to the outbox. For a delivery, reads its message from the log.
+    fn send_effect(&mut self, effect: Effect) -> Result<(), Error> {
+        let mut log = LogReader::new(&mut self.shell);
         self.outbox.add(effect, self.term, |at| log.poll(at));
-        log.end()
+        log.finish()
     }
 
-    fn role_changed(
+    /// Follows a change of the group's role, term or leader.
+    fn on_role_changed(
         &mut self,
         role: Role,
         term: u64,
         leader: Option<NodeId>,
         now_ms: u64,
     ) -> Result<(), Error> {
-        let was = std::mem::replace(&mut self.role, role);
-        if std::mem::replace(&mut self.term, term) != term || role != Role::Leader {
-            (self.proposals, self.awaited_index) = Default::default();
-            self.credit = Credit::default();
-            // A follower's readers outlast its terms, and its dormancy.
-            if (was, role) != (Role::Follower, Role::Follower) {
+        let was_leader = self.role == Role::Leader;
+        let is_leader = role == Role::Leader;
+        let stays_follower = self.role == Role::Follower && role == Role::Follower;
+        let is_new_term = self.term != term;
+        self.role = role;
+        self.term = term;
+
+        if is_new_term || !is_leader {
+            self.reset_leader_state();
+            // A follower's local readers outlast its terms, and its dormancy.
+            if !stays_follower {
                 self.driver = (self.new_driver)();
                 self.preview = None;
             }
-            self.answers.clear();
-            self.backups.clear();
-            self.ending = Ending::default();
         }
-        if role != Role::Leader {
+        if !is_leader {
             self.dead_letters.stop();
             self.outbox.stop_leading();
         }
-        if (was == Role::Leader) != (role == Role::Leader) {
+        if was_leader != is_leader {
             self.leaderless_since_ms = None;
             self.reporter.step_down(self.queue.group);
         }
+
         match role {
-            Role::Leader => {
-                if was != Role::Leader {
-                    tracing::debug!(queue = %self.queue.name, term, "became the leader");
-                    self.propose_losses()?;
-                    // Applying the log again repeats the deliveries of messages that are long gone.
-                    self.outbox
-                        .drop_unread(|_, _, at| !self.shell.core().machine().holds(at.index));
-                    self.outbox.start_leading(self.leader_epoch(term));
-                    self.placement.became_leader();
-                    self.check_placement(TransferReason::Automatic, now_ms);
-                    let mut effects = Vec::new();
-                    self.shell.core().machine().entered_leader(&mut effects);
-                    for request in std::mem::take(&mut self.pending_resyncs) {
-                        self.driver
-                            .on_resync(&request, &**self.shell.core().machine());
-                        self.shell.core().machine().resync(&request, &mut effects);
-                    }
-                    for effect in effects {
-                        self.effect(effect)?;
-                    }
-                    self.with_driver(|driver, replica| driver.elected(replica, now_ms));
-                    self.check_sessions(None);
-                    self.schedule_session_checks(now_ms);
-                    self.find_unreachable_nodes(now_ms);
-                    self.proposed_settings = 0;
-                    self.utilisation = Utilisation::begin(now_ms);
-                    if let Some(queue) = self.metadata.view().queue_by_group(self.group()) {
-                        self.update_queue(queue);
-                    }
-                    self.propose_settings();
-                    // Report before the queue receives messages, because the first report is the
-                    // baseline for rates.
-                    self.report(now_ms);
-                }
-            }
-            Role::Elected => {}
+            Role::Leader if !was_leader => self.start_leading(now_ms)?,
+            Role::Leader | Role::Elected => {}
             Role::Follower => {
                 // The waiting batches can be dropped: their sessions resend them to the next
                 // leader.
                 self.pending.clear();
                 if leader != Some(self.io.node) {
-                    self.directory
-                        .leader_is(self.group(), self.leader_epoch(term), leader);
+                    let leader_epoch = self.leader_epoch(term);
+                    self.directory.leader_is(self.group(), leader_epoch, leader);
                 }
             }
         }
         Ok(())
     }
 
-    /// Replaces the queue's metadata, unless `queue` has older settings than the current metadata.
-    fn update_queue(&mut self, queue: Arc<Queue>) {
-        if queue.configured >= self.queue.configured && !self.queue.is_ended() {
-            if queue.is_ended() {
-                self.reporter.hurry();
-            }
-            self.queue = queue;
-            self.dead_letters.apply_settings(self.queue.clone());
+    /// Forgets the state that is only valid for one leader in one term.
+    fn reset_leader_state(&mut self) {
+        self.proposals = Proposals::default();
+        self.awaited_index = 0;
+        self.credit = Credit::default();
+        self.read_answers.clear();
+        self.backups.clear();
+        self.ending = Ending::default();
+    }
+
+    /// Takes over the queue as its new leader: announces that, answers the waiting resyncs, and
+    /// catches up with what has happened to sessions and settings.
+    fn start_leading(&mut self, now_ms: u64) -> Result<(), Error> {
+        let term = self.term;
+        tracing::debug!(queue = %self.queue.name, term, "became the leader");
+        self.propose_losses()?;
+
+        // Applying the log again repeats the deliveries of messages that are long gone.
+        let machine = self.shell.core().machine();
+        self.outbox.drop_unread(|_, _, at| !machine.holds(at.index));
+        self.outbox.start_leading(self.leader_epoch(term));
+        self.placement.became_leader();
+        self.check_placement(TransferReason::Automatic, now_ms);
+
+        let machine = &**self.shell.core().machine();
+        let mut effects = Vec::new();
+        machine.entered_leader(&mut effects);
+        for request in std::mem::take(&mut self.pending_resyncs) {
+            self.driver.on_resync(&request, machine);
+            machine.resync(&request, &mut effects);
         }
+        for effect in effects {
+            self.send_effect(effect)?;
+        }
+        self.with_driver(|driver, replica| driver.elected(replica, now_ms));
+
+        self.check_sessions(None);
+        self.schedule_session_checks(now_ms);
+        self.find_unreachable_nodes(now_ms);
+
+        self.proposed_settings = 0;
+        self.utilisation = Utilisation::begin(now_ms);
+        if let Some(queue) = self.metadata.view().queue_by_group(self.group()) {
+            self.update_queue(queue);
+        }
+        self.propose_settings();
+
+        // Report before the queue receives messages, because the first report is the baseline for
+        // rates.
+        self.report_statistics(now_ms);
+        Ok(())
+    }
+
+    /// Replaces the queue's metadata, unless `queue` has older settings or the queue is deleted
+    /// already.
+    fn update_queue(&mut self, queue: Arc<Queue>) {
+        if queue.configured < self.queue.configured || self.queue.is_ended() {
+            return;
+        }
+        if queue.is_ended() {
+            self.reporter.hurry();
+        }
+        self.queue = queue;
+        self.dead_letters.apply_settings(self.queue.clone());
     }
 
     /// Proposes the settings from the metadata, if they are newer than the machine's. Every new
     /// leader does this again; the machine ignores versions that it knows.
     fn propose_settings(&mut self) {
         let version = self.queue.configured;
-        let known = self
-            .shell
-            .core()
-            .machine()
-            .base()
-            .config_version
-            .max(self.proposed_settings);
-        if self.role == Role::Leader && version > known && !self.queue.is_ended() {
-            self.proposed_settings = version;
-            let configure = super::config(&self.queue).to_proto(version);
-            self.pending
-                .push_first(system(&Command::Configure(configure)));
+        let applied_version = self.machine().base().config_version;
+        let is_new = version > applied_version.max(self.proposed_settings);
+        if self.role != Role::Leader || !is_new || self.queue.is_ended() {
+            return;
         }
+        self.proposed_settings = version;
+        let configure = super::current_config(&self.queue).to_proto(version);
+        self.pending
+            .push_first(system(&Command::Configure(configure)));
     }
 
+    /// Accepts the batches that a node has sent, or tells it who leads.
     fn on_batches(&mut self, from: NodeId, bytes: Bytes, now_ms: u64) {
         // An elected replica collects batches although it cannot propose yet, because sessions
         // already send to it.
@@ -761,177 +849,114 @@ impl QueueReplica {
         // A malformed batch must not reach the log: the machine would ignore it, and its session
         // would not find out.
         if batches(&bytes).any(|batch| batch.is_err()) {
-            tracing::warn!(queue = %self.queue.name, from = self.directory.name_of(from), "a node sent a malformed batch");
+            tracing::warn!(
+                queue = %self.queue.name,
+                from = self.directory.name_of(from),
+                "a node sent a malformed batch"
+            );
             return;
         }
-        record::split_batches(bytes).for_each(|batch| self.accept(batch, now_ms));
+        for batch in record::split_batches(bytes) {
+            self.accept_batch(batch, now_ms);
+        }
     }
 
-    fn accept(&mut self, bytes: Bytes, now_ms: u64) {
+    /// Queues one batch for the next log entry, unless it is a read, a copy or outdated.
+    fn accept_batch(&mut self, batch: Bytes, now_ms: u64) {
         // Drop a late batch from an ended process: it would create a session that nobody ends.
-        let session = record::peek(&bytes).session;
+        let (session, _) = record::peek(&batch);
         if self.directory.has_ended(session) {
             return;
         }
         self.follow_clients(session, now_ms);
-        if let Some((session, read)) = record::peek_read(&bytes) {
-            return self.on_read(session, &read, now_ms);
+
+        if let Some((session, read)) = record::peek_read(&batch) {
+            self.on_read(session, &read, now_ms);
+            return;
         }
+
         let machine = self.shell.core().machine();
-        if !self
-            .credit
-            .accept(&bytes, |session| machine.base().last_seq(session))
-        {
+        let last_seq = |session| machine.base().last_seq(session);
+        let is_accepted = self.credit.accept(&batch, last_seq);
+        if !is_accepted {
             METRICS.resent_batches.inc();
             return;
         }
-        self.tail.sample(&bytes, now_ms);
-        self.pending.push(bytes);
+        self.tail.sample(&batch, now_ms);
+        self.pending.push(batch);
     }
 
-    /// Tells a node who leads the group, after it has sent something to the wrong replica.
-    fn tell_leader(&self, from: NodeId) {
-        let status = self.shell.core().status();
+    /// Tells `node` who leads the group, after it has asked or has sent to the wrong replica.
+    fn tell_leader(&self, node: NodeId) {
+        let status = self.core().status();
         let leader = match self.role {
             Role::Leader => Some(self.io.node),
             Role::Elected => None,
             Role::Follower => status.leader.filter(|leader| *leader != self.io.node),
         };
-        if from == self.io.node {
-            self.directory
-                .leader_is(self.group(), self.leader_epoch(status.term), leader);
+        let leader_epoch = self.leader_epoch(status.term);
+        if node == self.io.node {
+            self.directory.leader_is(self.group(), leader_epoch, leader);
         } else if let Some(leader) = leader {
-            let leader_epoch = self.leader_epoch(status.term);
-            self.directory
-                .tell(from, leader_is(self.group(), leader_epoch, leader));
+            let announcement = leader_is(self.group(), leader_epoch, leader);
+            self.directory.tell(node, announcement);
         }
     }
 
+    /// The recovery epoch and `term`, by which nodes tell which of two leaders is the later one.
     fn leader_epoch(&self, term: u64) -> LeaderEpoch {
-        (self.shell.core().recovery_epoch(), term)
+        (self.core().recovery_epoch(), term)
     }
 
-    fn resync(&mut self, request: queue::Resync) -> Result<(), Error> {
+    /// Repeats the deliveries that a session has missed. A replica that does not lead keeps the
+    /// request until it does.
+    fn on_resync(&mut self, request: queue::Resync) -> Result<(), Error> {
         if self.role != Role::Leader {
-            if self.role == Role::Follower {
-                // Tell the session who leads: it may have nothing else to send, and so no other way
-                // to find out.
-                self.tell_leader(request.node);
-            }
-            // Only a session's latest request needs an answer.
-            self.pending_resyncs
-                .retain(|waiting| waiting.session() != request.session());
-            if self.pending_resyncs.len() < RESYNCS_MAX {
-                self.pending_resyncs.push(request);
-            }
+            self.postpone_resync(request);
             return Ok(());
         }
         if request.awaits_commit {
             self.shell.core_mut().announce_commit(request.node);
         }
         self.outbox.stream_deliveries += request.delivered_locally;
-        let mut effects = Vec::new();
         self.outbox.on_resync(&request);
-        self.driver
-            .on_resync(&request, &**self.shell.core().machine());
+
         let machine = self.shell.core().machine();
+        self.driver.on_resync(&request, &**machine);
+        let mut effects = Vec::new();
         machine.resync(&request, &mut effects);
-        let mut early = Vec::new();
+        let mut early_deliveries = Vec::new();
         if let Some(preview) = &self.preview {
-            preview.repeat(machine.expect(), request.session(), &mut early);
+            preview.repeat(machine.expect(), request.session(), &mut early_deliveries);
         }
-        let mut log = Log::of(&mut self.shell);
+
+        let mut log = LogReader::new(&mut self.shell);
         for effect in effects {
             self.outbox
                 .add_redelivery(effect, self.term, |at| log.poll(at));
         }
-        log.end()?;
-        self.send_early(early)
+        log.finish()?;
+        self.send_early(early_deliveries)
     }
-}
 
-/// Reads messages from the group's log. Keeps the first error.
-pub(super) struct Log<'a> {
-    core: &'a mut GroupCore<AnyMachine>,
-    failed: Option<Error>,
-}
-
-impl<'a> Log<'a> {
-    fn of(shell: &'a mut GroupShell<AnyMachine>) -> Self {
-        Self {
-            core: shell.core_mut(),
-            failed: None,
+    /// Keeps a resync request for the time when this replica leads.
+    fn postpone_resync(&mut self, request: queue::Resync) {
+        if self.role == Role::Follower {
+            // Tell the session who leads: it may have nothing else to send, and so no other way to
+            // find out.
+            self.tell_leader(request.node);
+        }
+        // Only a session's latest request needs an answer.
+        self.pending_resyncs
+            .retain(|waiting| waiting.session() != request.session());
+        if self.pending_resyncs.len() < RESYNCS_MAX {
+            self.pending_resyncs.push(request);
         }
     }
-
-    /// Reads a message if that needs no disk, and fetches it otherwise.
-    fn poll(&mut self, at: LogRef) -> Poll<Option<Bytes>> {
-        if self.core.fetch(at.index) {
-            Poll::Ready(self.read(at))
-        } else {
-            Poll::Pending
-        }
-    }
-
-    pub(super) fn entry_with_holes(&mut self, index: u64) -> Option<Payload> {
-        if self.core.is_repairing() || self.core.machine().is_lost(index) {
-            return None;
-        }
-        self.core.payload(index).unwrap_or_else(|error| {
-            self.failed.get_or_insert(error);
-            None
-        })
-    }
-
-    pub(super) fn end(self) -> Result<(), Error> {
-        self.failed.map_or(Ok(()), Err)
-    }
 }
 
-impl MessageSource for Log<'_> {
-    fn machine(&self) -> &dyn MessageMachine {
-        &**self.core.machine()
-    }
-
-    fn recovery_epoch(&self) -> u64 {
-        self.core.recovery_epoch()
-    }
-
-    fn fetch(&mut self, at: LogRef) -> bool {
-        self.core.fetch(at.index)
-    }
-
-    fn read(&mut self, at: LogRef) -> Option<Bytes> {
-        let Payload {
-            data: payload,
-            holes,
-            ..
-        } = self.entry_with_holes(at.index)?;
-        payload
-            .get(at.range())
-            .filter(|_| !record::is_in_hole(&holes, at.range()))
-            .map(|bytes| payload.slice_ref(bytes))
-    }
-}
-
-impl StreamLog for Log<'_> {
-    fn machine(&self) -> &dyn MessageMachine {
-        &**self.core.machine()
-    }
-
-    fn fetch(&mut self, index: u64) -> bool {
-        self.core.fetch(index)
-    }
-
-    fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
-        // The caller reads any message of the entry, so the queue must have removed those that are
-        // lost.
-        let Payload {
-            time_ms,
-            data: payload,
-            holes,
-        } = self.entry_with_holes(index)?;
-        (holes.is_empty() || !self.core.machine().has_messages_in(index, &holes))
-            .then_some((time_ms, payload))
-    }
+/// Whether the machine knows a session on `node`.
+fn has_session_on(machine: &dyn MessageMachine, node: NodeId) -> bool {
+    let mut sessions = machine.base().sessions();
+    sessions.any(|session| session.node == node)
 }

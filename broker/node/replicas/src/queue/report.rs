@@ -23,25 +23,37 @@ pub(super) struct HeadTimestamp {
 }
 
 impl HeadTimestamp {
+    /// Whether the cache holds the timestamp of a message.
     pub(super) fn has_head(&self) -> bool {
         self.head.is_some()
     }
 
-    /// The timestamp of `head`. Calls `read` for its payload only if the head has changed or the
-    /// last read failed.
+    /// Returns the timestamp of `head`, or the previous one while `head` is being fetched. Calls
+    /// `read` for its payload only if the head has changed or the last read failed.
     pub(super) fn refresh<P: Into<Poll<Option<Bytes>>>>(
         &mut self,
         head: Option<LogRef>,
         read: impl FnOnce(LogRef) -> P,
     ) -> Option<u64> {
         self.awaited = None;
-        if head != self.head {
-            let Poll::Ready(payload) = head.map_or(Poll::Ready(None), |at| read(at).into()) else {
-                self.awaited = head;
-                return self.timestamp;
-            };
-            self.head = payload.as_ref().and(head);
-            self.timestamp = payload.as_ref().and_then(timestamp);
+        if head == self.head {
+            return self.timestamp;
+        }
+
+        let payload = match head {
+            Some(log_ref) => read(log_ref).into(),
+            None => Poll::Ready(None),
+        };
+        match payload {
+            Poll::Pending => self.awaited = head,
+            Poll::Ready(Some(payload)) => {
+                self.head = head;
+                self.timestamp = timestamp(&payload);
+            }
+            Poll::Ready(None) => {
+                self.head = None;
+                self.timestamp = None;
+            }
         }
         self.timestamp
     }
@@ -63,10 +75,9 @@ pub(super) fn describe(machine: &dyn MessageMachine, utilisation: f64) -> Replic
         unsettled: row.unsettled,
         arguments: row.attach.arguments.to_vec(),
     });
-    let (lengths, gauges) = contents(&stats);
     Replica {
-        lengths,
-        gauges,
+        lengths: lengths(&stats),
+        gauges: gauges(&stats),
         balance: machine.balance(),
         offsets: stats.offsets,
         published: stats.totals.published,
@@ -81,9 +92,18 @@ pub(super) fn describe(machine: &dyn MessageMachine, utilisation: f64) -> Replic
     }
 }
 
-pub(super) fn contents(stats: &Stats) -> (Lengths, QueueGauges) {
-    let messages = stats.ready + stats.unacked + stats.delayed + stats.dead_letters;
-    let gauges = QueueGauges {
+/// The number of messages in a queue: all of them, the ready ones and the unacknowledged ones.
+pub(super) fn lengths(stats: &Stats) -> Lengths {
+    Lengths {
+        messages: stats.ready + stats.unacked + stats.delayed + stats.dead_letters,
+        messages_ready: stats.ready,
+        messages_unacknowledged: stats.unacked,
+    }
+}
+
+/// The gauges of a queue that its state machine knows.
+fn gauges(stats: &Stats) -> QueueGauges {
+    QueueGauges {
         queues: 1,
         consumers: stats.consumers,
         message_bytes_ready: stats.ready_bytes,
@@ -93,49 +113,58 @@ pub(super) fn contents(stats: &Stats) -> (Lengths, QueueGauges) {
         message_bytes_dlx: stats.dead_letter_bytes,
         message_groups: stats.message_groups,
         ..QueueGauges::default()
-    };
-    (
-        Lengths {
-            messages,
-            messages_ready: stats.ready,
-            messages_unacknowledged: stats.unacked,
-        },
-        gauges,
-    )
+    }
 }
 
-/// Completes what a replica knows by itself with the statistics of its state machine. Of the
-/// message counters and gauges, `replica` has the deliveries to consumers of a stream, and its
-/// memory without the state machine.
-pub fn report(machine: &dyn MessageMachine, replica: QueueReport) -> QueueReport {
-    let stats = machine.stats();
+/// The message counters of a queue, counted from the machine's `initial_totals`.
+/// `stream_deliveries` are the deliveries that were made without the machine.
+fn message_counters(
+    machine: &dyn MessageMachine,
+    stats: &Stats,
+    stream_deliveries: u64,
+) -> Messages {
     let initial = &machine.base().initial_totals;
     let local = &machine.base().local_totals;
     let totals = &stats.totals;
-    let settings = &machine.base().config.settings;
+
     let deliver_no_ack = local.delivered_no_ack;
-    let delivered = totals.delivered - initial.delivered;
-    let deliver = delivered - deliver_no_ack + replica.messages.deliver;
-    let got = totals.got - initial.got;
+    let deliver = totals.delivered - initial.delivered - deliver_no_ack + stream_deliveries;
+    let gets = totals.got - initial.got;
+    let acknowledged = totals.gone[Exit::Acknowledged] - initial.gone[Exit::Acknowledged];
+    Messages {
+        publish: totals.published - initial.published,
+        deliver,
+        deliver_no_ack,
+        get: gets - local.got_no_ack,
+        get_no_ack: local.got_no_ack,
+        get_empty: local.got_empty,
+        deliver_get: deliver + deliver_no_ack + gets,
+        redeliver: totals.redelivered - initial.redelivered,
+        ack: acknowledged - local.acked_no_ack,
+        ..Messages::default()
+    }
+}
+
+/// Builds a queue's report from the statistics of its state machine and from `replica`, which has
+/// what only the replica knows.
+///
+/// In `replica`, `messages.deliver` must be the deliveries to consumers of a stream, and
+/// `gauges.memory` the replica's memory without the state machine.
+pub fn report(machine: &dyn MessageMachine, replica: QueueReport) -> QueueReport {
+    let stats = machine.stats();
+    let initial = &machine.base().initial_totals;
+    let totals = &stats.totals;
+    let settings = &machine.base().config.settings;
+
+    let messages = message_counters(machine, &stats, replica.messages.deliver);
+    let publish = messages.publish;
+    let lengths = lengths(&stats);
+    let gauges = gauges(&stats);
+    // The messages of a transient queue count as in memory, and those of a replica as on disk.
     let is_transient = replica.raft.is_none();
     let in_memory = |value: u64| if is_transient { value } else { 0 };
-    let (lengths, gauges) = contents(&stats);
-    let publish = totals.published - initial.published;
     QueueReport {
-        messages: Messages {
-            publish,
-            deliver,
-            deliver_no_ack,
-            get: got - local.got_no_ack,
-            get_no_ack: local.got_no_ack,
-            get_empty: local.got_empty,
-            deliver_get: deliver + deliver_no_ack + got,
-            redeliver: totals.redelivered - initial.redelivered,
-            ack: totals.gone[Exit::Acknowledged]
-                - initial.gone[Exit::Acknowledged]
-                - local.acked_no_ack,
-            ..Messages::default()
-        },
+        messages,
         lengths,
         gauges: QueueGauges {
             messages_ram: in_memory(lengths.messages),

@@ -16,42 +16,70 @@ pub struct Deadline {
     pub at_ms: u64,
 }
 
+/// The times at which a queue needs its timer to fire.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NextWake {
+    /// The next deadline of the state machine, which takes effect through a log entry.
+    pub deadline: Option<Deadline>,
+    /// When the queue's other work is due next, on this node's clock.
+    pub check_ms: Option<u64>,
+}
+
 /// Decides when to wake a queue, and when a deadline of its state machine needs a log entry.
 #[derive(Default)]
 pub struct WakeSchedule {
     /// The next deadline of the state machine.
-    due: Option<Deadline>,
-    /// The last deadline for which an entry was requested, and when that was.
-    requested: Option<(u64, u64)>,
+    deadline: Option<Deadline>,
+    last_request: Option<EntryRequest>,
+}
+
+/// A request for a log entry that makes a deadline take effect.
+#[derive(Clone, Copy)]
+struct EntryRequest {
+    /// The deadline, in log time.
+    deadline_ms: u64,
+    /// When the entry was requested, on this node's clock.
+    requested_ms: u64,
 }
 
 impl WakeSchedule {
-    /// Records the machine's deadline `due`, and returns when to wake the queue: when an entry may
-    /// be requested for that deadline, or at `check_ms`, whichever is first.
-    pub fn update(&mut self, due: Option<Deadline>, check_ms: Option<u64>) -> Option<u64> {
-        self.due = due;
-        let entry = due.map(|due| match self.requested {
-            Some((requested, at_ms)) if requested == due.deadline_ms => {
-                (at_ms + REQUEST_INTERVAL_MS).max(due.at_ms)
-            }
-            _ => due.at_ms,
-        });
-        entry.into_iter().chain(check_ms).min()
+    /// Records the machine's deadline, and returns when to wake the queue: when an entry may be
+    /// requested for that deadline, or when its other work is due, whichever is first.
+    pub fn update(&mut self, next_wake: NextWake) -> Option<u64> {
+        self.deadline = next_wake.deadline;
+        let request_ms = self.deadline.map(|deadline| self.request_ms(deadline));
+        earliest([request_ms, next_wake.check_ms])
     }
 
     /// Whether the machine's deadline has passed and an entry has to be requested for it. If so,
     /// records the request.
     pub fn needs_entry(&mut self, now_ms: u64) -> bool {
-        let Some(due) = self.due.filter(|due| due.at_ms <= now_ms) else {
+        let Some(deadline) = self.deadline else {
             return false;
         };
-        let deadline = due.deadline_ms;
-        let requested = self.requested.is_some_and(|(requested, at_ms)| {
-            requested == deadline && now_ms < at_ms + REQUEST_INTERVAL_MS
-        });
-        if !requested {
-            self.requested = Some((deadline, now_ms));
+        if now_ms < self.request_ms(deadline) {
+            return false;
         }
-        !requested
+        self.last_request = Some(EntryRequest {
+            deadline_ms: deadline.deadline_ms,
+            requested_ms: now_ms,
+        });
+        true
     }
+
+    /// The earliest time at which an entry may be requested for `deadline`.
+    fn request_ms(&self, deadline: Deadline) -> u64 {
+        match self.last_request {
+            Some(request) if request.deadline_ms == deadline.deadline_ms => {
+                let repeat_ms = request.requested_ms + REQUEST_INTERVAL_MS;
+                repeat_ms.max(deadline.at_ms)
+            }
+            _ => deadline.at_ms,
+        }
+    }
+}
+
+/// The earliest of the times that are set.
+pub(super) fn earliest<const N: usize>(times: [Option<u64>; N]) -> Option<u64> {
+    times.into_iter().flatten().min()
 }

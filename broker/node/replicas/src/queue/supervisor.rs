@@ -1,9 +1,9 @@
 //! Supervises a queue's replica: contains its panics and restarts it.
 //!
 //! ```text
-//!            panic                     its writes are done
-//! Running ──────────▶ Stopped, restarts ──────────▶ Running
-//!    ▲   panic at the same entry ─▶ Stopped, stays down ─┐
+//!            panic               its writes are done
+//! Running ──────────▶ Restarting ──────────▶ Running
+//!    ▲        panic at the same entry ─▶ Down ───────────┐
 //!    └────── an operator resumes it, or skips the entry ─┘
 //! ```
 //!
@@ -20,9 +20,9 @@
 
 use std::sync::Arc;
 
-use warren_cluster::GroupId;
 use warren_cluster::group::{Error, Event};
 use warren_cluster::log::writer::Persisted;
+use warren_cluster::{GroupId, NodeId};
 use warren_directory::contain::{Panic, contain};
 use warren_directory::directory::{Crash, Directory, Inbound, Replica};
 use warren_directory::mailbox::MailboxRef;
@@ -30,11 +30,12 @@ use warren_directory::metrics::METRICS;
 use warren_directory::statistics::{QueueReport, Reporter};
 use warren_machines::metadata::Queue;
 
-use super::Deadline;
-use super::dormant::Facts;
+use super::NextWake;
+use super::dormant::ClusterFacts;
 use super::environment::Environment;
 use super::handle::Handle;
 use super::replica::{QueueReplica, Waking};
+use super::schedule::earliest;
 
 /// A replica that crashes more often than this within [`CRASHES_WITHIN_MS`] stays down, whatever
 /// the reasons are.
@@ -42,13 +43,31 @@ const CRASHES_MAX: usize = 3;
 /// The time window in which a replica's crashes count towards [`CRASHES_MAX`].
 const CRASHES_WITHIN_MS: u64 = 60_000;
 
+/// What the actor of a replica has to do after a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ActorNext {
+    /// The actor goes on serving its mailbox.
+    Continue,
+    /// The replica has fallen dormant or has ended, so the actor must stop.
+    Stop,
+}
+
 enum State {
-    /// Before [`SupervisedReplica::begin`].
+    /// [`SupervisedReplica::begin`] has not been called yet. Without a [`Waking`], it opens the
+    /// replica from the store.
     New(Option<Waking>),
     Running(Box<QueueReplica>),
-    /// The replica restarts when [`Inbound::Restart`] with this number arrives. `None`: it stays
-    /// down.
-    Stopped(Option<u64>),
+    /// The replica is stopped, and restarts when [`Inbound::Restart`] with this number arrives.
+    Restarting(u64),
+    /// The replica is stopped, and stays down until an operator acts.
+    Down,
+}
+
+/// What becomes of a replica that is stopped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AfterStop {
+    Restart,
+    StayDown,
 }
 
 /// A queue replica that is restarted after a panic.
@@ -63,15 +82,16 @@ pub struct SupervisedReplica {
     restarts: u64,
     /// `Some` once the other nodes were told that the replica stays down.
     stays_down: Option<Box<StaysDown>>,
-    /// The number of messages that it has got from its handle.
+    /// The number of messages that the replica has received from its [`Handle`].
     handled: u64,
-    /// When a client or a peer has last needed the replica, and when to check whether it is idle.
+    /// When a client or a peer has last needed the replica.
     used_ms: u64,
+    /// When to check next whether the replica can fall dormant.
     idle_check_ms: u64,
 }
 
-/// Counts in `warren_crashed_replicas`, and reports the replica's last counts, for as long as it
-/// exists.
+/// Shows operators that a replica stays down. For as long as this value exists, the replica counts
+/// in `warren_crashed_replicas`, and its last counts are reported.
 struct StaysDown {
     group: GroupId,
     reporter: Reporter,
@@ -82,9 +102,10 @@ impl StaysDown {
     fn new(queue: &Arc<Queue>, directory: &Directory, counts: Option<QueueReport>) -> Self {
         METRICS.crashed_replicas.inc();
         let mut reporter = Reporter::new(directory.statistics().clone());
-        counts
-            .into_iter()
-            .for_each(|counts| reporter.offer(queue, counts, queue.replicas().len() == 1));
+        if let Some(counts) = counts {
+            let is_only_replica = queue.replicas().len() == 1;
+            reporter.offer(queue, counts, is_only_replica);
+        }
         Self {
             group: queue.group,
             reporter,
@@ -131,42 +152,50 @@ impl SupervisedReplica {
         }
     }
 
+    /// The queue's latest metadata.
     pub fn queue(&self) -> &Arc<Queue> {
         &self.queue
     }
 
-    /// Whether [`SupervisedReplica::begin`] waits for the disk.
+    /// Whether [`SupervisedReplica::begin`] has to open the replica, which waits for the disk.
     pub(super) fn is_unopened(&self) -> bool {
         matches!(self.state, State::New(None))
     }
 
     /// Opens or wakes the replica, and starts it.
+    ///
+    /// # Errors
+    ///
+    /// Fails on a storage error that no repair can mend.
     pub fn begin(&mut self, now_ms: u64) -> Result<(), Error> {
-        self.note_use(now_ms);
-        let waking = match std::mem::replace(&mut self.state, State::Stopped(None)) {
+        self.record_use(now_ms);
+        let waking = match std::mem::replace(&mut self.state, State::Down) {
             State::New(waking) => waking,
-            State::Running(_) | State::Stopped(_) => None,
+            State::Running(_) | State::Restarting(_) | State::Down => None,
         };
+
         let environment = &*self.environment;
         let queue = self.queue.clone();
-        let kind = match environment.kinds.of(&queue) {
+        let kind = match environment.kinds.for_queue(&queue) {
             Ok(kind) => kind,
-            Err(reason) => {
-                tracing::error!(queue = %queue.resource(), reason, "the queue's replica on this node stays down, and its data stay");
-                self.crashes.push((
-                    now_ms,
-                    Crash {
-                        reason,
-                        entry: None,
-                    },
-                ));
-                self.stop(false);
+            Err(error) => {
+                let reason = error.to_string();
+                tracing::error!(
+                    queue = %queue.resource(),
+                    reason,
+                    "the queue's replica on this node stays down, and its data stay"
+                );
+                let entry = None;
+                self.crashes.push((now_ms, Crash { reason, entry }));
+                self.stop(AfterStop::StayDown);
                 return Ok(());
             }
         };
+
         let opened = contain(|| match waking {
             Some(waking) => {
-                QueueReplica::resume(queue, environment, waking, &Facts::new(environment, now_ms))
+                let facts = ClusterFacts::new(environment, now_ms);
+                QueueReplica::resume(queue, environment, waking, &facts)
             }
             None => QueueReplica::open(queue, kind, environment),
         });
@@ -177,96 +206,111 @@ impl SupervisedReplica {
                 return Ok(());
             }
         };
+
         self.state = State::Running(Box::new(replica));
-        if self.stays_down.take().is_some() {
-            self.environment
-                .directory
-                .announce_crash(self.queue.group, true, None);
+        if self.stays_down.is_some() {
+            self.stays_down = None;
+            let has_resumed = true;
+            let directory = &self.environment.directory;
+            directory.announce_crash(self.queue.group, has_resumed, None);
         }
-        self.try_run(now_ms, |replica| replica.begin(beginning, now_ms))
-            .unwrap_or(Ok(()))
+        self.run_step(now_ms, |replica| replica.begin(beginning, now_ms))
     }
 
-    fn note_use(&mut self, now_ms: u64) {
+    /// Records that a client or a peer needs the replica, which postpones its dormancy.
+    fn record_use(&mut self, now_ms: u64) {
         self.used_ms = now_ms;
         self.idle_check_ms = now_ms + self.environment.dormancy.idle_ms;
     }
 
-    /// Lets the replica fall dormant if it has been idle for long enough. Must follow
-    /// [`Self::wake`]. If it returns true, the actor must stop.
-    pub fn fall_dormant(&mut self, now_ms: u64) -> Result<bool, Error> {
+    /// Lets the replica fall dormant if it has been idle for long enough. Must be called after each
+    /// [`Self::wake`].
+    ///
+    /// # Errors
+    ///
+    /// Fails on a storage error that no repair can mend.
+    pub fn fall_dormant(&mut self, now_ms: u64) -> Result<ActorNext, Error> {
         let dormancy = self.environment.dormancy;
         if now_ms < self.idle_check_ms {
-            return Ok(false);
+            return Ok(ActorNext::Continue);
         }
         self.idle_check_ms = now_ms + dormancy.idle_ms;
-        if self.environment.awake() <= dormancy.awake_max
-            && now_ms.abs_diff(self.used_ms) < dormancy.patience_ms
-        {
-            return Ok(false);
+
+        let are_few_awake = self.environment.awake() <= dormancy.awake_max;
+        if are_few_awake && now_ms.abs_diff(self.used_ms) < dormancy.patience_ms {
+            return Ok(ActorNext::Continue);
         }
+
         let mut is_ready = false;
-        let prepare = |replica: &mut QueueReplica| {
-            replica
-                .prepare_dormancy(now_ms + dormancy.idle_ms, now_ms)
-                .map(|it| is_ready = it)
-        };
-        self.try_run(now_ms, prepare).unwrap_or(Ok(()))?;
-        let take_apart =
-            |changes_seen| match std::mem::replace(&mut self.state, State::Stopped(None)) {
-                State::Running(replica) => {
-                    contain(|| replica.into_dormant(changes_seen, now_ms)).ok()
-                }
-                State::New(_) | State::Stopped(_) => None,
+        self.run_step(now_ms, |replica| {
+            is_ready = replica.prepare_dormancy(now_ms + dormancy.idle_ms, now_ms)?;
+            Ok(())
+        })?;
+        if !is_ready {
+            return Ok(ActorNext::Continue);
+        }
+
+        let make_record = |changes_seen| {
+            let State::Running(replica) = std::mem::replace(&mut self.state, State::Down) else {
+                return None;
             };
-        Ok(is_ready
-            && self
-                .handle
-                .fall_dormant(&self.environment, self.handled, take_apart))
+            contain(|| replica.into_dormant(changes_seen, now_ms)).ok()
+        };
+        let handle = &self.handle;
+        let is_dormant = handle.fall_dormant(&self.environment, self.handled, make_record);
+        Ok(if is_dormant {
+            ActorNext::Stop
+        } else {
+            ActorNext::Continue
+        })
     }
 
     /// Handles one message. Must not be called again after [`Inbound::Stop`] and
     /// [`Inbound::Retire`].
+    ///
+    /// # Errors
+    ///
+    /// Fails on a storage error that no repair can mend.
     pub fn handle(&mut self, message: Inbound, now_ms: u64) -> Result<(), Error> {
         self.handled += 1;
-        if matches!(
-            message,
+        match &message {
             Inbound::Batch { .. }
-                | Inbound::Raft { .. }
-                | Inbound::Resync(_)
-                | Inbound::Browse { .. }
-        ) {
-            self.note_use(now_ms);
-        }
-        if let Inbound::Placed(queue) | Inbound::Configured(queue) = &message {
-            let is_changed = queue.skipped_entries != self.queue.skipped_entries;
-            self.queue = queue.clone();
-            if is_changed {
-                self.skipped_entries_changed()?;
+            | Inbound::Raft { .. }
+            | Inbound::Resync(_)
+            | Inbound::Browse { .. } => self.record_use(now_ms),
+            Inbound::Placed(queue) | Inbound::Configured(queue) => {
+                let skips_other_entries = queue.skipped_entries != self.queue.skipped_entries;
+                self.queue = queue.clone();
+                if skips_other_entries {
+                    self.on_skipped_entries_changed()?;
+                }
             }
+            _ => {}
         }
-        if matches!(self.state, State::Stopped(_)) {
-            return self.handle_stopped(message, now_ms);
+        if matches!(self.state, State::Restarting(_) | State::Down) {
+            return self.handle_while_stopped(message, now_ms);
         }
+
         // If the replica crashes while it handles `Stop` or `Retire`, the requested deletion must
-        // still happen.
-        let last = match &message {
+        // still happen. So a copy of these is kept.
+        let end_request = match &message {
             Inbound::Stop { delete } => Some(Inbound::Stop { delete: *delete }),
             Inbound::Retire(listener) => Some(Inbound::Retire(listener.clone())),
             _ => None,
         };
-        match (
-            self.try_run(now_ms, |replica| replica.handle(message, now_ms)),
-            last,
-        ) {
-            (Some(Ok(())), None) => {
-                self.discard_log_if_due(now_ms);
-                Ok(())
-            }
-            (Some(result), _) => result,
-            (None, Some(last)) => self.handle_stopped(last, now_ms),
-            (None, None) => Ok(()),
+        let outcome = self.try_run_step(now_ms, |replica| replica.handle(message, now_ms));
+        let Some(result) = outcome else {
+            return match end_request {
+                Some(request) => self.handle_while_stopped(request, now_ms),
+                None => Ok(()),
+            };
+        };
+
+        result?;
+        if end_request.is_none() {
+            self.discard_log_if_due(now_ms);
         }
+        Ok(())
     }
 
     /// Empties and restarts the replica, if its disk needs the room for a snapshot and its peers
@@ -275,15 +319,23 @@ impl SupervisedReplica {
         let is_due = self
             .replica()
             .is_some_and(|replica| replica.core().must_discard_log());
-        if is_due && self.run(now_ms, QueueReplica::discard_log).is_some() {
-            self.stop(true);
+        if !is_due {
+            return;
+        }
+        // After a panic the replica is stopped already.
+        let outcome = self.with_replica(now_ms, QueueReplica::discard_log);
+        if outcome.is_some() {
+            self.stop(AfterStop::Restart);
         }
     }
 
     /// Passes a Raft tick to the replica, if it is running.
+    ///
+    /// # Errors
+    ///
+    /// Fails on a storage error that no repair can mend.
     pub fn tick(&mut self, now_ms: u64) -> Result<(), Error> {
-        self.try_run(now_ms, |replica| replica.tick(now_ms))
-            .unwrap_or(Ok(()))
+        self.run_step(now_ms, |replica| replica.tick(now_ms))
     }
 
     /// Whether the replica is running and needs Raft ticks.
@@ -291,58 +343,63 @@ impl SupervisedReplica {
         self.replica().is_some_and(QueueReplica::needs_ticks)
     }
 
-    /// When to call [`Self::wake`]: at the state machine's next deadline, and at the next time that
-    /// other work is due. `None` if the replica is stopped.
-    pub fn next_wake(&mut self, now_ms: u64) -> Option<(Option<Deadline>, Option<u64>)> {
-        if self.handle.is_busy()
-            && !self
-                .replica()
-                .is_some_and(|replica| replica.core().is_working())
-        {
-            self.handle.set_quiet();
+    /// When to call [`Self::wake`]: at the state machine's next deadline, and when other work or
+    /// the next check for idleness is due. `None` if the replica is stopped.
+    pub fn next_wake(&mut self, now_ms: u64) -> Option<NextWake> {
+        if self.handle.is_busy() && !self.is_replicating() {
+            self.handle.clear_busy();
         }
+
         // The clock may have been set back.
-        self.idle_check_ms = self
-            .idle_check_ms
-            .min(now_ms + self.environment.dormancy.idle_ms);
-        let (deadline, check_ms) = self
-            .run(now_ms, |replica| replica.next_wake(now_ms))?
-            .unwrap_or_default();
-        Some((
-            deadline,
-            Some(check_ms.map_or(self.idle_check_ms, |check_ms| {
-                check_ms.min(self.idle_check_ms)
-            })),
-        ))
+        let latest_check_ms = now_ms + self.environment.dormancy.idle_ms;
+        self.idle_check_ms = self.idle_check_ms.min(latest_check_ms);
+
+        let mut next_wake = self.with_replica(now_ms, |replica| replica.next_wake(now_ms))?;
+        next_wake.check_ms = earliest([next_wake.check_ms, Some(self.idle_check_ms)]);
+        Some(next_wake)
     }
 
-    /// Tells the replica, if it is running, that its timer has fired: see [`QueueReplica::wake`].
-    pub fn wake(&mut self, is_due: bool, now_ms: u64) -> Result<(), Error> {
-        self.try_run(now_ms, |replica| replica.wake(is_due, now_ms))
-            .unwrap_or(Ok(()))
+    /// Whether the replica is running, and its Raft group has work.
+    fn is_replicating(&self) -> bool {
+        self.replica()
+            .is_some_and(|replica| replica.core().is_working())
+    }
+
+    /// Tells the replica, if it is running, that its timer has fired. `needs_entry` says whether
+    /// the machine's deadline has passed and no log entry was requested for it yet.
+    ///
+    /// # Errors
+    ///
+    /// Fails on a storage error that no repair can mend.
+    pub fn wake(&mut self, needs_entry: bool, now_ms: u64) -> Result<(), Error> {
+        self.run_step(now_ms, |replica| replica.wake(needs_entry, now_ms))
     }
 
     /// Gives a stream's filter expressions a turn, if the replica is running.
-    pub(super) fn filter(&mut self, now_ms: u64) -> Result<(), Error> {
-        self.try_run(now_ms, |replica| replica.filter(now_ms))
-            .unwrap_or(Ok(()))
+    pub(super) fn run_filters(&mut self, now_ms: u64) -> Result<(), Error> {
+        self.run_step(now_ms, |replica| replica.run_filters(now_ms))
     }
 
     /// Frees memory that the replica only needs while the queue is active.
     pub fn release_memory(&mut self, now_ms: u64) {
-        self.run(now_ms, QueueReplica::release_memory);
+        self.with_replica(now_ms, QueueReplica::release_memory);
     }
 
-    /// The replica, unless it is stopped.
+    /// The replica, if it is running.
     pub fn replica(&self) -> Option<&QueueReplica> {
         match &self.state {
             State::Running(replica) => Some(replica),
-            State::New(_) | State::Stopped(_) => None,
+            State::New(_) | State::Restarting(_) | State::Down => None,
         }
     }
 
-    /// Calls `act` with the replica. Returns `None` if the replica is stopped, or if `act` panics.
-    fn run<T>(&mut self, now_ms: u64, act: impl FnOnce(&mut QueueReplica) -> T) -> Option<T> {
+    /// Calls `act` with the replica. Returns `None` if the replica is not running, or if `act`
+    /// panics, which stops the replica.
+    fn with_replica<T>(
+        &mut self,
+        now_ms: u64,
+        act: impl FnOnce(&mut QueueReplica) -> T,
+    ) -> Option<T> {
         let State::Running(replica) = &mut self.state else {
             return None;
         };
@@ -355,19 +412,30 @@ impl SupervisedReplica {
         }
     }
 
-    /// Like [`Self::run`], for what may fail to read the log.
-    fn try_run(
+    /// Calls `step` with the replica, and begins a repair if it fails to read the log. Returns
+    /// `None` if the replica is not running, or if `step` panics, which stops the replica.
+    fn try_run_step(
         &mut self,
         now_ms: u64,
-        act: impl FnOnce(&mut QueueReplica) -> Result<(), Error>,
+        step: impl FnOnce(&mut QueueReplica) -> Result<(), Error>,
     ) -> Option<Result<(), Error>> {
-        self.run(now_ms, |replica| {
-            let result = act(replica);
+        self.with_replica(now_ms, |replica| {
+            let result = step(replica);
             replica.repair_after(result, now_ms)
         })
     }
 
-    /// The latest crashes, the last one at the end.
+    /// Calls `step` with the replica if it is running, and begins a repair if it fails to read the
+    /// log. A panic stops the replica, and is no error for the caller.
+    fn run_step(
+        &mut self,
+        now_ms: u64,
+        step: impl FnOnce(&mut QueueReplica) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.try_run_step(now_ms, step).unwrap_or(Ok(()))
+    }
+
+    /// The replica's recent crashes, the oldest first.
     pub fn crashes(&self) -> impl Iterator<Item = &Crash> {
         self.crashes.iter().map(|(_, crash)| crash)
     }
@@ -378,107 +446,131 @@ impl SupervisedReplica {
         let entry = self.replica().and_then(|replica| replica.core().applying());
         self.crashes
             .retain(|(at_ms, _)| now_ms < at_ms + CRASHES_WITHIN_MS);
-        let is_repeated = entry.is_some()
-            && self
-                .crashes
-                .iter()
-                .any(|(_, earlier)| earlier.entry == entry);
+        let is_repeated = entry.is_some() && self.crashes().any(|earlier| earlier.entry == entry);
         let restarts = !is_repeated && self.crashes.len() < CRASHES_MAX;
+
         let reason = panic.to_string();
-        tracing::error!(queue = %self.queue.resource(), entry, %panic, restarts, "the queue's replica on this node has crashed");
+        tracing::error!(
+            queue = %self.queue.resource(),
+            entry,
+            %panic,
+            restarts,
+            "the queue's replica on this node has crashed"
+        );
         self.crashes.push((now_ms, Crash { reason, entry }));
-        self.stop(restarts);
+        self.stop(if restarts {
+            AfterStop::Restart
+        } else {
+            AfterStop::StayDown
+        });
     }
 
-    /// Drops the replica. It starts again once its writes are done, or stays down.
-    fn stop(&mut self, restarts: bool) {
-        self.restarts += u64::from(restarts);
-        let next = State::Stopped(restarts.then_some(self.restarts));
-        let mut counts = None;
-        if let State::Running(replica) = std::mem::replace(&mut self.state, next)
-            && let Err(panic) = contain(|| counts = replica.abandon())
-        {
-            tracing::error!(queue = %self.queue.resource(), %panic, "a crashed replica could not be cleaned up completely");
+    /// Drops the replica. It either starts again once its writes are done, or stays down.
+    fn stop(&mut self, after_stop: AfterStop) {
+        let next_state = match after_stop {
+            AfterStop::Restart => {
+                self.restarts += 1;
+                State::Restarting(self.restarts)
+            }
+            AfterStop::StayDown => State::Down,
+        };
+
+        let mut last_counts = None;
+        if let State::Running(replica) = std::mem::replace(&mut self.state, next_state) {
+            match contain(|| replica.abandon()) {
+                Ok(counts) => last_counts = counts,
+                Err(panic) => tracing::error!(
+                    queue = %self.queue.resource(),
+                    %panic,
+                    "a crashed replica could not be cleaned up completely"
+                ),
+            }
         }
+
         let Environment { directory, io, .. } = &*self.environment;
-        if restarts {
-            io.after_writes(
-                self.queue.group,
-                self.restarts,
-                Arc::new(RestartAfterWrites(self.handle.clone())),
-            );
-        } else {
-            self.stays_down
-                .get_or_insert_with(|| Box::new(StaysDown::new(&self.queue, directory, counts)));
-            directory.announce_crash(self.queue.group, false, None);
+        match after_stop {
+            AfterStop::Restart => {
+                let listener = Arc::new(RestartAfterWrites(self.handle.clone()));
+                io.after_writes(self.queue.group, self.restarts, listener);
+            }
+            AfterStop::StayDown => {
+                if self.stays_down.is_none() {
+                    let stays_down = StaysDown::new(&self.queue, directory, last_counts);
+                    self.stays_down = Some(Box::new(stays_down));
+                }
+                self.announce_down(None);
+            }
         }
+    }
+
+    /// Tells `node`, or all nodes if it is `None`, that this replica stays down.
+    fn announce_down(&self, node: Option<NodeId>) {
+        let has_resumed = false;
+        let directory = &self.environment.directory;
+        directory.announce_crash(self.queue.group, has_resumed, node);
     }
 
     /// Handles a change to the list of skipped entries. The replica applies its log again, unless
     /// its snapshot is already past these entries.
-    fn skipped_entries_changed(&mut self) -> Result<(), Error> {
+    fn on_skipped_entries_changed(&mut self) -> Result<(), Error> {
         let stored = self.environment.io.stored(self.queue.group)?;
         let snapshot_index = stored.map_or(0, |state| state.snapshot_index);
-        if self
-            .queue
-            .skipped_entries
-            .last()
-            .is_some_and(|entry| *entry > snapshot_index)
-        {
+        let last_skipped = self.queue.skipped_entries.last();
+        if last_skipped.is_some_and(|index| *index > snapshot_index) {
             self.crashes.clear();
-            self.stop(true);
+            self.stop(AfterStop::Restart);
         }
         Ok(())
     }
 
-    fn handle_stopped(&mut self, message: Inbound, now_ms: u64) -> Result<(), Error> {
-        let Environment { directory, io, .. } = &*self.environment;
+    /// Handles a message while the replica is restarting or stays down.
+    fn handle_while_stopped(&mut self, message: Inbound, now_ms: u64) -> Result<(), Error> {
+        let io = &self.environment.io;
         let group = self.queue.group;
-        let stays_down = matches!(self.state, State::Stopped(None));
+        let stays_down = matches!(self.state, State::Down);
         match message {
             Inbound::Restart(number) => {
-                if matches!(self.state, State::Stopped(Some(expected)) if expected == number) {
+                if matches!(self.state, State::Restarting(expected) if expected == number) {
                     return self.begin(now_ms);
                 }
             }
             Inbound::Resume if stays_down => {
                 self.crashes.clear();
-                self.stop(true);
+                self.stop(AfterStop::Restart);
             }
             Inbound::LeaderQuery { from, .. } | Inbound::Batch { from, .. } if stays_down => {
-                directory.announce_crash(group, false, Some(from));
+                self.announce_down(Some(from));
             }
-            Inbound::Resync(request) if stays_down => {
-                directory.announce_crash(group, false, Some(request.node))
-            }
+            Inbound::Resync(request) if stays_down => self.announce_down(Some(request.node)),
             Inbound::Describe { answer, .. } => {
-                let counts = self
-                    .stays_down
-                    .as_ref()
-                    .and_then(|down| down.counts)
-                    .unwrap_or_default();
-                let description = Replica {
-                    group,
-                    node: io.node,
-                    role: "crashed".to_owned(),
-                    crash: self.crashes.last().map(|(_, crash)| crash.clone()),
-                    counted_at: counts.raft.map(|raft| raft.applied),
-                    lengths: counts.lengths,
-                    gauges: counts.gauges,
-                    balance: counts.balance,
-                    ..Replica::default()
-                };
-                drop(answer.send(description));
+                let _ = answer.send(self.describe_stopped());
             }
             Inbound::Retire(listener) => io.retire_stored(group, listener)?,
             Inbound::Stop { delete: true } => io.delete_stored(group),
             Inbound::Group(Event::SnapshotStaged { generation, .. }) => {
-                io.delete_staged(group, generation)
+                io.delete_staged(group, generation);
             }
             // The other messages only matter to a running replica, or report changes that the
             // replica looks up anyway when it restarts.
             _ => {}
         }
         Ok(())
+    }
+
+    /// Describes a stopped replica for operators, with its last crash and its last counts.
+    fn describe_stopped(&self) -> Replica {
+        let last_counts = self.stays_down.as_ref().and_then(|down| down.counts);
+        let counts = last_counts.unwrap_or_default();
+        Replica {
+            group: self.queue.group,
+            node: self.environment.io.node,
+            role: "crashed".to_owned(),
+            crash: self.crashes.last().map(|(_, crash)| crash.clone()),
+            counted_at: counts.raft.map(|raft| raft.applied),
+            lengths: counts.lengths,
+            gauges: counts.gauges,
+            balance: counts.balance,
+            ..Replica::default()
+        }
     }
 }

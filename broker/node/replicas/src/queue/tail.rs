@@ -11,21 +11,27 @@ use warren_machines::base::{BrowsedMessage, BrowsedPart, MessageState};
 use warren_model::message::{bundle, format};
 use warren_proto::record::{Stored, publishes};
 
+/// Sampling stops when nobody has read the samples for this long.
 const IDLE_TIMEOUT_MS: u64 = 30_000;
+/// The most messages that are sampled in a second.
 const SAMPLES_PER_SECOND: usize = 20;
+/// The most samples that are kept.
 const SAMPLES_MAX: usize = 2 * SAMPLES_PER_SECOND;
 /// The size limit for a sampled message's body. Longer bodies are truncated.
 const BODY_BYTES_MAX: usize = 16 << 10;
 /// Larger sub-entries are not sampled: decompressing them would hold up the stream.
 const SUB_ENTRY_BYTES_MAX: usize = 256 << 10;
 
-/// A queue's message sampler for the console's live tail. Boxed, because most queues are never
-/// tailed.
+/// A queue's message sampler for the console's live tail.
 #[derive(Default)]
-pub(super) struct Tail(Option<Box<Sampler>>);
+pub(super) struct Tail {
+    /// Boxed, because most queues are never tailed.
+    sampler: Option<Box<Sampler>>,
+}
 
 #[derive(Default)]
 struct Sampler {
+    /// When sampling stops, unless the samples are read again.
     expires_ms: u64,
     /// The number of the next sample. It starts at the current time, so numbers keep rising after a
     /// leader change.
@@ -35,45 +41,46 @@ struct Sampler {
 }
 
 impl Tail {
+    /// Whether the queue is being tailed.
     pub(super) fn is_sampling(&self, now_ms: u64) -> bool {
-        self.0
-            .as_ref()
-            .is_some_and(|sampler| now_ms <= sampler.expires_ms)
+        let sampler = self.sampler.as_ref();
+        sampler.is_some_and(|sampler| now_ms <= sampler.expires_ms)
     }
 
     /// Samples the publishes in `batches`, if the queue is being tailed.
     pub(super) fn sample(&mut self, batches: &Bytes, now_ms: u64) {
-        let Some(sampler) = &mut self.0 else { return };
+        let Some(sampler) = &mut self.sampler else {
+            return;
+        };
         if now_ms > sampler.expires_ms {
-            self.0 = None;
+            self.sampler = None;
             return;
         }
+
         let payloads = publishes(batches)
             .map(|(offset, len)| batches.slice(offset as usize..(offset + len) as usize));
-        for message in payloads
-            .flat_map(|payload| bundle::messages(payload, 0, SUB_ENTRY_BYTES_MAX))
-            .take(sampler.budget(now_ms))
-        {
-            sampler.push(&message.payload, now_ms);
+        let messages =
+            payloads.flat_map(|payload| bundle::messages(payload, 0, SUB_ENTRY_BYTES_MAX));
+        for (_, message, _) in messages.take(sampler.allowed_samples(now_ms)) {
+            sampler.push(&message, now_ms);
         }
     }
 
-    /// Restarts the idle timeout, and returns the samples from number `from` on and the number to
+    /// Starts or prolongs sampling. Returns the samples from number `from` on, and the number to
     /// ask for next.
     pub(super) fn read(&mut self, from: u64, now_ms: u64) -> BrowsedPart {
-        let sampler = self.0.get_or_insert_with(|| {
+        let sampler = self.sampler.get_or_insert_with(|| {
             Box::new(Sampler {
                 next: now_ms,
                 ..Sampler::default()
             })
         });
         sampler.expires_ms = now_ms + IDLE_TIMEOUT_MS;
-        let new = sampler
-            .samples
-            .iter()
-            .filter(|sample| sample.number >= from);
+
+        let samples = sampler.samples.iter();
+        let new_samples = samples.filter(|sample| sample.number >= from);
         BrowsedPart {
-            messages: new.cloned().collect(),
+            messages: new_samples.cloned().collect(),
             next: Some(sampler.next),
         }
     }
@@ -81,15 +88,14 @@ impl Tail {
 
 impl Sampler {
     /// How many more samples the rate limit allows now.
-    fn budget(&self, now_ms: u64) -> usize {
-        let recent = self
-            .samples
-            .iter()
-            .rev()
-            .take_while(|sample| sample.time_ms + 1_000 > now_ms);
-        SAMPLES_PER_SECOND.saturating_sub(recent.count())
+    fn allowed_samples(&self, now_ms: u64) -> usize {
+        let newest_first = self.samples.iter().rev();
+        let in_last_second = newest_first.take_while(|sample| sample.time_ms + 1_000 > now_ms);
+        SAMPLES_PER_SECOND.saturating_sub(in_last_second.count())
     }
 
+    /// Keeps a copy of a publish payload, with its body truncated. Drops the oldest sample if there
+    /// are too many.
     fn push(&mut self, payload: &[u8], now_ms: u64) {
         let Ok(stored) = Stored::decode(payload) else {
             return;
@@ -149,7 +155,7 @@ mod tests {
         for now_ms in 0..3_000 {
             tail.sample(&batch, now_ms);
         }
-        let sampler = tail.0.expect("the sampler has not expired");
+        let sampler = tail.sampler.expect("the sampler has not expired");
         assert_eq!(sampler.next, 3 * SAMPLES_PER_SECOND as u64);
         assert_eq!(sampler.samples.len(), SAMPLES_MAX);
         assert_eq!(sampler.samples[0].truncated_bytes, 5);
@@ -160,8 +166,8 @@ mod tests {
         let mut tail = Tail::default();
         tail.read(0, 0);
         tail.sample(&Bytes::new(), IDLE_TIMEOUT_MS);
-        assert!(tail.0.is_some());
+        assert!(tail.sampler.is_some());
         tail.sample(&Bytes::new(), IDLE_TIMEOUT_MS + 1);
-        assert!(tail.0.is_none());
+        assert!(tail.sampler.is_none());
     }
 }

@@ -6,67 +6,70 @@ use std::time::Duration;
 use actix::prelude::*;
 use warren_directory::clock::own_ms;
 
-use super::schedule::{Deadline, WakeSchedule};
+use super::schedule::{NextWake, WakeSchedule};
 
 /// A running timer is not re-armed if it would fire at most this long after the new deadline.
 const SLACK_MS: u64 = 1;
-/// The longest delay. The node's clock can run 1 % faster than the timer's, and an entry for
-/// `x-expires` that is seconds late counts as a freeze.
+/// The longest delay of the timer. The node's clock can run 1 % faster than the timer's, and an
+/// entry for `x-expires` that is seconds late would count as a freeze of the leader.
 const DELAY_MAX_MS: u64 = 60_000;
 
 /// The timer for a queue actor's next deadline.
 #[derive(Default)]
 pub(super) struct QueueTimer {
-    timer: Option<(SpawnHandle, u64)>,
+    running: Option<RunningTimer>,
     schedule: WakeSchedule,
 }
 
+#[derive(Clone, Copy)]
+struct RunningTimer {
+    handle: SpawnHandle,
+    /// The time that the timer was armed for.
+    due_ms: u64,
+}
+
 impl QueueTimer {
-    /// Starts or changes the timer so that it calls `on_timer` at the machine's deadline `due` or
-    /// at `check_ms`, whichever is first. It can fire too early. `on_timer` must call
-    /// [`QueueTimer::fired`].
+    /// Starts or changes the timer so that it calls `on_timer` at the first of the times in
+    /// `next_wake`. It can fire too early. `on_timer` must call [`QueueTimer::on_fired`].
     pub(super) fn arm<A: Actor<Context = Context<A>>>(
         &mut self,
         ctx: &mut Context<A>,
-        due: Option<Deadline>,
-        check_ms: Option<u64>,
+        next_wake: NextWake,
         on_timer: impl FnOnce(&mut A, &mut Context<A>) + 'static,
     ) {
-        let Some(due_ms) = self.missed_ms(due, check_ms) else {
+        let Some(due_ms) = self.time_to_arm_ms(next_wake) else {
             return;
         };
-        if let Some((timer, _)) = self.timer {
-            ctx.cancel_future(timer);
+        if let Some(running) = self.running {
+            ctx.cancel_future(running.handle);
         }
-        let delay = Duration::from_millis(due_ms.saturating_sub(own_ms()).clamp(1, DELAY_MAX_MS));
-        self.timer = Some((ctx.run_later(delay, on_timer), due_ms));
+
+        let delay_ms = due_ms.saturating_sub(own_ms()).clamp(1, DELAY_MAX_MS);
+        let handle = ctx.run_later(Duration::from_millis(delay_ms), on_timer);
+        self.running = Some(RunningTimer { handle, due_ms });
     }
 
-    /// Records the machine's deadline `due`. Returns the time that the timer has to be armed for,
-    /// unless it fires by then.
-    pub(super) fn missed_ms(
-        &mut self,
-        due: Option<Deadline>,
-        check_ms: Option<u64>,
-    ) -> Option<u64> {
-        let is_missed = |due_ms: &u64| {
-            self.timer
-                .is_none_or(|(_, armed_ms)| armed_ms > due_ms.saturating_add(SLACK_MS))
-        };
-        self.schedule.update(due, check_ms).filter(is_missed)
+    /// Records the machine's deadline, and returns the time that the timer has to be armed for.
+    /// Returns `None` if nothing is due, or if the running timer fires early enough.
+    pub(super) fn time_to_arm_ms(&mut self, next_wake: NextWake) -> Option<u64> {
+        let due_ms = self.schedule.update(next_wake)?;
+        match self.running {
+            Some(running) if running.due_ms <= due_ms.saturating_add(SLACK_MS) => None,
+            _ => Some(due_ms),
+        }
     }
 
-    /// Returns whether the machine's deadline has passed and a log entry must be requested for it.
-    /// If so, records the request.
-    pub(super) fn fired(&mut self, now_ms: u64) -> bool {
-        self.timer = None;
+    /// Records that the timer has fired. Returns whether the machine's deadline has passed, so that
+    /// the caller must request a log entry for it.
+    pub(super) fn on_fired(&mut self, now_ms: u64) -> bool {
+        self.running = None;
         self.schedule.needs_entry(now_ms)
     }
 
-    /// Stops the timer.
+    /// Stops the timer, and forgets the machine's deadline.
     pub(super) fn stop<A: Actor<Context = Context<A>>>(&mut self, ctx: &mut Context<A>) {
-        if let Some((timer, _)) = self.timer.take() {
-            ctx.cancel_future(timer);
+        if let Some(running) = self.running {
+            ctx.cancel_future(running.handle);
         }
         *self = Self::default();
     }

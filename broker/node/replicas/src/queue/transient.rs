@@ -22,9 +22,10 @@ use warren_machines::base::{AnyMachine, Effect, LogRef, MessageMachine};
 use warren_machines::metadata::{Change, Queue};
 use warren_model::message::timestamp;
 use warren_proto::node::{SessionCheck, node_message::Kind};
+use warren_proto::queue::Resync;
 use warren_proto::record::{self, Command, SessionId, batches, split_batches, system};
 
-use self::deferred::Deferred;
+use self::deferred::DeferredBatches;
 use self::entries::{Entries, payload_at};
 pub use self::pool::Pool;
 use super::dead_letters::{DeadLetterPublisher, MessageSource};
@@ -34,7 +35,7 @@ use super::outbox::Outbox;
 use super::pending::PendingBatches;
 use super::readers::StreamLog;
 use super::report::{HeadTimestamp, describe, report};
-use super::schedule::Deadline;
+use super::schedule::{Deadline, NextWake, earliest};
 use super::tail::Tail;
 use super::utilisation::Utilisation;
 use super::{MachineKind, browse};
@@ -49,19 +50,21 @@ mod pool;
 /// elections.
 const TERM: u64 = 1;
 
-/// What passes the messages of an inbox on to the sessions of its node.
+/// Passes the messages of an inbox on to the sessions of its node. An inbox is the transient queue
+/// through which a protocol's subscribers on one node get their messages.
 pub trait FanOut {
-    /// Whether publishes have to wait. [`Inbound::PeerLinkWritable`] for this node follows when
-    /// that may have changed.
+    /// Whether publishes have to wait. The queue gets [`Inbound::PeerLinkWritable`] for this node
+    /// when that may have changed.
     fn is_busy(&self) -> bool;
 
-    /// Performs an effect of this entry. Returns what is left of it for the outbox.
+    /// Performs an effect that applying `entry` has caused. Returns the effect if the outbox has to
+    /// send it instead.
     fn perform(&mut self, effect: Effect, entry: &Bytes, now_ms: u64) -> Option<Effect>;
 
-    /// Works until this turn has cost enough.
+    /// Passes waiting messages on, up to the limit for the cost of the queue's current turn.
     fn work(&mut self);
 
-    /// Ends the turn. Returns answers for the outbox.
+    /// Ends the queue's turn. Returns the answers that the outbox has to send.
     fn flush(&mut self, now_ms: u64) -> Vec<Effect>;
 
     /// When [`FanOut::work`] and [`FanOut::flush`] have to be called even if nothing happens.
@@ -74,14 +77,21 @@ pub struct TransientQueue {
     directory: Arc<Directory>,
     metadata: MetadataClient,
     machine: AnyMachine,
+    /// The index of the last applied entry.
     index: u64,
+    /// The time of the last applied entry. It never goes back, even if the clock does.
     time_ms: u64,
+    /// The entries that still hold messages.
     entries: Entries,
-    deferred: Deferred,
+    /// The batches that wait for the disk, or for the connections of an inbox.
+    deferred: DeferredBatches,
     /// The batches that wait because dead letters pile up.
     throttled: PendingBatches,
+    /// `None` unless this queue is an inbox.
     inbox: Option<Box<dyn FanOut>>,
+    /// The effects of the entry that is being applied.
     effects: Vec<Effect>,
+    /// The indexes of the entries that hold no message any more, and have yet to be removed.
     freed: Vec<u64>,
     outbox: Outbox,
     dead_letters: DeadLetterPublisher,
@@ -94,7 +104,8 @@ pub struct TransientQueue {
 }
 
 impl TransientQueue {
-    /// An empty queue.
+    /// Creates an empty queue that keeps its messages in `pool`. [`TransientQueue::begin`] must be
+    /// called next.
     pub fn new(
         queue: Arc<Queue>,
         kind: MachineKind,
@@ -109,10 +120,11 @@ impl TransientQueue {
             DeadLetterPublisher::new(queue.clone(), directory.clone(), metadata.view().clone());
         let reporter = Reporter::new(directory.statistics().clone());
         directory.statistics().queue_created(&queue);
+        let inbox = kind
+            .fan_out
+            .map(|create| create(queue.clone(), directory.clone(), metadata.clone()));
         Self {
-            inbox: kind
-                .fan_out
-                .map(|new| new(queue.clone(), directory.clone(), metadata.clone())),
+            inbox,
             queue,
             directory,
             metadata,
@@ -120,7 +132,7 @@ impl TransientQueue {
             index: 0,
             time_ms: 0,
             entries: Entries::new(pool),
-            deferred: Deferred::default(),
+            deferred: DeferredBatches::default(),
             throttled: PendingBatches::default(),
             effects: Vec::new(),
             freed: Vec::new(),
@@ -149,27 +161,20 @@ impl TransientQueue {
         match message {
             Inbound::Batch { from, bytes, .. } => {
                 if batches(&bytes).any(|batch| batch.is_err()) {
-                    tracing::warn!(queue = %self.queue.name, from = self.directory.name_of(from), "a node sent a malformed batch");
+                    tracing::warn!(
+                        queue = %self.queue.name,
+                        from = self.directory.name_of(from),
+                        "a node sent a malformed batch"
+                    );
                     return;
                 }
-                split_batches(bytes).for_each(|batch| self.accept(batch, now_ms));
-            }
-            Inbound::Resync(request) => {
-                self.outbox.on_resync(&request);
-                let mut effects = Vec::new();
-                self.machine.resync(&request, &mut effects);
-                for effect in effects {
-                    let entries = &self.entries;
-                    self.outbox
-                        .add_redelivery(effect, TERM, |at| entries.poll(at));
+                for batch in split_batches(bytes) {
+                    self.accept_batch(batch, now_ms);
                 }
             }
+            Inbound::Resync(request) => self.on_resync(&request),
             Inbound::IncarnationEnded { node, incarnation } => {
-                let knows =
-                    |session: SessionId| session.node == node && session.incarnation <= incarnation;
-                if self.machine.base().sessions().any(knows) {
-                    self.apply(system(&Command::NodeDown { node, incarnation }), now_ms);
-                }
+                self.end_sessions_of(node, incarnation, now_ms);
             }
             Inbound::PeerLinkReset(node) => {
                 self.outbox.on_peer_link_reset(node);
@@ -181,31 +186,36 @@ impl TransientQueue {
             }
             Inbound::Configured(queue) => self.apply_settings(queue, now_ms),
             Inbound::Browse { from, answer } => {
-                let mut memory = Memory(&*self.machine, &self.entries);
-                drop(answer.send(browse::listed(&mut memory, from)));
+                let mut reader = EntryReader {
+                    machine: &*self.machine,
+                    entries: &self.entries,
+                };
+                let _ = answer.send(browse::read_queue_part(&mut reader, from));
                 self.entries.end_turn();
                 return;
             }
             Inbound::DeadLetterEvent(session, event) => {
-                self.dead_letters.on_event(session, *event, now_ms)
+                self.dead_letters.on_event(session, *event, now_ms);
             }
             Inbound::WatchDemand(watcher) => self.demand.add(watcher),
-            Inbound::Tail { from, answer } => drop(answer.send(self.tail.read(from, now_ms))),
+            Inbound::Tail { from, answer } => {
+                let _ = answer.send(self.tail.read(from, now_ms));
+            }
             Inbound::Describe { in_detail, answer } => {
-                drop(answer.send(self.describe(in_detail, now_ms)))
+                let _ = answer.send(self.describe(in_detail, now_ms));
             }
             Inbound::Stop { .. } => {
                 self.dead_letters.stop();
                 self.reporter.hurry();
-                self.report(now_ms);
+                self.report_statistics(now_ms);
                 self.directory.statistics().queue_deleted(&self.queue);
                 return;
             }
-            Inbound::Query { question, answer } => drop(
-                self.machine
-                    .query(&question)
-                    .map(|found| answer.send(found)),
-            ),
+            Inbound::Query { question, answer } => {
+                if let Some(result) = self.machine.query(&question) {
+                    let _ = answer.send(result);
+                }
+            }
             // These messages only concern replicated queues.
             Inbound::Group(_)
             | Inbound::Raft { .. }
@@ -224,35 +234,36 @@ impl TransientQueue {
         self.flush(now_ms);
     }
 
-    /// When to call [`Self::wake`]: the state machine's next deadline, and the time of the next
-    /// check for other work.
-    pub fn next_wake(&self, now_ms: u64) -> (Option<Deadline>, Option<u64>) {
-        let due = self.machine.next_deadline().map(|deadline_ms| Deadline {
+    /// When to call [`Self::wake`]: at the state machine's next deadline, and when other work is
+    /// due.
+    pub fn next_wake(&self, now_ms: u64) -> NextWake {
+        // Without a log, the machine's time is this node's clock.
+        let deadline = self.machine.next_deadline().map(|deadline_ms| Deadline {
             deadline_ms,
             at_ms: deadline_ms,
         });
-        let resumes = self.outbox.is_pausing().then_some(now_ms);
-        let checks = [
-            resumes,
+        let has_throttled = !self.throttled.is_empty();
+        let check_ms = earliest([
+            self.outbox.is_pausing().then_some(now_ms),
             self.entries.next_poll_ms(now_ms),
             self.deferred.next_retry_ms(),
-            (!self.throttled.is_empty()).then(|| now_ms + self.throttled.throttle_ms()),
+            has_throttled.then(|| now_ms + self.throttled.throttle_ms()),
             self.ending.next_check_ms(),
             self.dead_letters.next_tick_ms(&*self.machine, now_ms),
             self.reporter.next_check_ms(),
             self.inbox.as_ref().and_then(|inbox| inbox.next_check_ms()),
-        ];
-        (due, checks.into_iter().flatten().min())
+        ]);
+        NextWake { deadline, check_ms }
     }
 
-    /// Does the work that waited for the timer. `is_due` says that the state machine's deadline has
-    /// passed.
-    pub fn wake(&mut self, is_due: bool, now_ms: u64) {
+    /// Does the work that waited for the timer. `needs_entry` says that the state machine's
+    /// deadline has passed.
+    pub fn wake(&mut self, needs_entry: bool, now_ms: u64) {
         self.outbox.end_pause();
         self.entries.wake();
         self.apply_deferred(now_ms);
-        if is_due {
-            self.apply(system(&Command::Tick), now_ms);
+        if needs_entry {
+            self.apply_entry(system(&Command::Tick), now_ms);
         }
         self.dead_letters.tick(now_ms);
         self.flush(now_ms);
@@ -260,7 +271,11 @@ impl TransientQueue {
 
     /// Requests the queue's deletion after a panic, because there is no log to rebuild it from.
     pub fn crashed(&self, panic: &Panic) {
-        tracing::error!(queue = %self.queue.resource(), %panic, "a transient queue has crashed and is deleted");
+        tracing::error!(
+            queue = %self.queue.resource(),
+            %panic,
+            "a transient queue has crashed and is deleted"
+        );
         self.metadata.submit_later(Change::DiscardQueue {
             group: self.queue.group,
         });
@@ -275,66 +290,92 @@ impl TransientQueue {
         self.queue.group
     }
 
+    /// Repeats the deliveries that a session has missed.
+    fn on_resync(&mut self, request: &Resync) {
+        self.outbox.on_resync(request);
+        let mut effects = Vec::new();
+        self.machine.resync(request, &mut effects);
+        for effect in effects {
+            self.outbox
+                .add_redelivery(effect, TERM, |at| self.entries.poll(at));
+        }
+    }
+
+    /// Ends all sessions of the processes of `node` up to `incarnation`.
+    fn end_sessions_of(&mut self, node: NodeId, incarnation: u64, now_ms: u64) {
+        let has_ended =
+            |session: SessionId| session.node == node && session.incarnation <= incarnation;
+        if self.machine.base().sessions().any(has_ended) {
+            self.apply_entry(system(&Command::NodeDown { node, incarnation }), now_ms);
+        }
+    }
+
     /// Applies a batch, unless it has to wait for the throttle or for the disk.
-    fn accept(&mut self, bytes: Bytes, now_ms: u64) {
+    fn accept_batch(&mut self, batch: Bytes, now_ms: u64) {
         if self.throttled.is_empty() && !self.machine.base().throttles_publishes() {
-            self.apply_or_defer(bytes, now_ms);
-        } else if !self.throttled.has_copy_of(&bytes) {
-            self.throttled.push(bytes);
+            self.apply_or_defer(batch, now_ms);
+        } else if !self.throttled.has_copy_of(&batch) {
+            self.throttled.push(batch);
             self.apply_throttled(now_ms);
         }
     }
 
+    /// Applies the waiting batches that the throttle admits now.
     fn apply_throttled(&mut self, now_ms: u64) {
-        // One batch at a time, because each can make the dead letters too many.
-        while let Some(bytes) = self
-            .throttled
-            .take(
-                0,
-                self.machine.base().throttles_publishes().then_some(now_ms),
-            )
-            .pop()
-        {
-            self.apply_or_defer(bytes, now_ms);
+        // A limit of 0 bytes takes one batch at a time. Each can make the dead letters too many.
+        let bytes_max = 0;
+        loop {
+            let throttled_ms = self.machine.base().throttles_publishes().then_some(now_ms);
+            let Some(batch) = self.throttled.take(bytes_max, throttled_ms).pop() else {
+                break;
+            };
+            self.apply_or_defer(batch, now_ms);
         }
-        METRICS
-            .throttled_proposals
-            .inc_by((!self.throttled.is_empty()).into());
-        METRICS
-            .discarded_batches
-            .inc_by(self.throttled.take_discarded().count() as u64);
+
+        if !self.throttled.is_empty() {
+            METRICS.throttled_proposals.inc();
+        }
+        let discarded = self.throttled.take_discarded().count();
+        METRICS.discarded_batches.inc_by(discarded as u64);
     }
 
-    fn apply_or_defer(&mut self, bytes: Bytes, now_ms: u64) {
-        if !self.deferred.defer(
-            &bytes,
-            |bytes| must_wait(&self.entries, &self.inbox, bytes),
-            now_ms,
-        ) {
-            self.apply_batch(bytes, now_ms);
+    /// Applies a batch, unless it has to wait for the disk or for the connections of an inbox.
+    fn apply_or_defer(&mut self, batch: Bytes, now_ms: u64) {
+        let must_wait = |batch: &[u8]| must_wait(&self.entries, self.inbox.as_deref(), batch);
+        let is_deferred = self.deferred.defer(&batch, must_wait, now_ms);
+        if !is_deferred {
+            self.apply_batch(batch, now_ms);
         }
     }
 
+    /// Applies the deferred batches that need not wait any longer.
     fn apply_deferred(&mut self, now_ms: u64) {
-        self.inbox.iter_mut().for_each(|inbox| inbox.work());
-        while let Some(bytes) = self
-            .deferred
-            .pop(|bytes| must_wait(&self.entries, &self.inbox, bytes), now_ms)
-        {
-            self.apply_batch(bytes, now_ms);
+        if let Some(inbox) = &mut self.inbox {
+            inbox.work();
+        }
+        loop {
+            let must_wait = |batch: &[u8]| must_wait(&self.entries, self.inbox.as_deref(), batch);
+            let Some(batch) = self.deferred.pop(must_wait, now_ms) else {
+                return;
+            };
+            self.apply_batch(batch, now_ms);
         }
     }
 
-    fn apply_batch(&mut self, bytes: Bytes, now_ms: u64) {
+    /// Applies a session's batch as the next entry.
+    fn apply_batch(&mut self, batch: Bytes, now_ms: u64) {
         // Drop a late batch from an ended process: it would create a session that nobody ends.
-        if self.directory.has_ended(record::peek(&bytes).session) {
+        let (session, _) = record::peek(&batch);
+        if self.directory.has_ended(session) {
             return;
         }
-        self.tail.sample(&bytes, now_ms);
-        self.apply(bytes, now_ms);
+        self.tail.sample(&batch, now_ms);
+        self.apply_entry(batch, now_ms);
     }
 
-    fn apply(&mut self, bytes: Bytes, now_ms: u64) {
+    /// Applies `entry` to the machine as if it had been committed to a log, keeps it if it holds
+    /// messages, and performs its effects.
+    fn apply_entry(&mut self, entry: Bytes, now_ms: u64) {
         self.index += 1;
         self.time_ms = self.time_ms.max(now_ms);
         let meta = Meta {
@@ -343,96 +384,121 @@ impl TransientQueue {
             time_ms: self.time_ms,
             version: warren_cluster::version::LATEST,
         };
-        self.machine.apply(&meta, &bytes, &mut self.effects);
+        self.machine.apply(&meta, &entry, &mut self.effects);
         if self.machine.is_live(self.index) {
-            self.entries.insert(self.index, self.time_ms, &bytes);
+            self.entries.insert(self.index, self.time_ms, &entry);
         }
-        self.send(&bytes, now_ms);
-        self.utilisation
-            .note(self.machine.backlog() > 0, self.time_ms);
+
+        self.perform_effects(&entry, now_ms);
+        let has_waiting_messages = self.machine.backlog() > 0;
+        self.utilisation.record(has_waiting_messages, self.time_ms);
         self.machine.take_freed(&mut self.freed);
     }
 
     /// Passes the machine's effects to the outbox, or to the inbox. `entry` was just applied.
-    fn send(&mut self, entry: &Bytes, now_ms: u64) {
+    fn perform_effects(&mut self, entry: &Bytes, now_ms: u64) {
         for effect in self.effects.drain(..) {
-            let effect = match &mut self.inbox {
+            let for_outbox = match &mut self.inbox {
                 Some(inbox) => inbox.perform(effect, entry, now_ms),
                 None => Some(effect),
             };
-            let Some(effect) = effect else { continue };
-            self.outbox
-                .add(effect, TERM, |at| match at.index == self.index {
-                    true => Poll::Ready(Some(payload_at(entry, at))),
-                    false => self.entries.poll(at),
-                });
+            let Some(effect) = for_outbox else {
+                continue;
+            };
+            self.outbox.add(effect, TERM, |at| {
+                // The new entry is not kept if all its messages have left at once.
+                if at.index == self.index {
+                    Poll::Ready(Some(payload_at(entry, at)))
+                } else {
+                    self.entries.poll(at)
+                }
+            });
         }
-        self.inbox.iter_mut().for_each(|inbox| inbox.work());
+        if let Some(inbox) = &mut self.inbox {
+            inbox.work();
+        }
     }
 
+    /// Ends the queue's turn: sends dead letters and all that the outbox has, goes on with a
+    /// deletion, reports statistics and frees entries.
     fn flush(&mut self, now_ms: u64) {
         if !self.throttled.is_empty() {
             self.apply_throttled(now_ms);
         }
-        let mut source = Memory(&*self.machine, &self.entries);
-        let delivered = self.dead_letters.work(&mut source, now_ms);
-        delivered
-            .into_iter()
-            .for_each(|command| self.apply(command, now_ms));
-        if self.outbox.can_send_deferred() {
-            let entries = &self.entries;
-            self.outbox.send_deferred(|at| entries.poll(at));
+        let mut reader = EntryReader {
+            machine: &*self.machine,
+            entries: &self.entries,
+        };
+        if let Some(removal) = self.dead_letters.work(&mut reader, now_ms) {
+            self.apply_entry(removal, now_ms);
         }
-        loop {
-            for answer in self.inbox.iter_mut().flat_map(|inbox| inbox.flush(now_ms)) {
-                self.outbox.add(answer, TERM, |_| None);
-            }
-            self.demand.tell(|| self.machine.demand());
-            let gone = self.outbox.flush();
-            if gone.is_empty() {
-                break;
-            }
-            for session in gone {
-                self.apply(system(&Command::SessionDown(session)), now_ms);
-            }
-        }
-        let is_announced = self.outbox.has_announced_end();
-        if let Some(end) = self.ending.advance(
-            (&self.queue, &*self.machine),
-            is_announced,
+        self.flush_outbox(now_ms);
+
+        let has_sent_replies = self.outbox.has_announced_end();
+        let deletion = self.ending.advance(
+            &self.queue,
+            &*self.machine,
+            has_sent_replies,
             &self.metadata,
             now_ms,
-        ) {
-            self.accept(end, now_ms);
-            return self.flush(now_ms);
+        );
+        if let Some(command) = deletion {
+            self.accept_batch(command, now_ms);
+            self.flush(now_ms);
+            return;
         }
-        self.report(now_ms);
+
+        self.report_statistics(now_ms);
         // A basic.get without acknowledgement removes its message before that is fetched.
         if !self.outbox.has_unread_get() {
-            self.freed
-                .drain(..)
-                .for_each(|index| self.entries.remove(index));
+            for index in self.freed.drain(..) {
+                self.entries.remove(index);
+            }
         }
         self.entries.end_turn();
     }
 
-    fn report(&mut self, now_ms: u64) {
+    /// Sends all that the outbox can send. Ends the sessions that turn out to be gone, and sends
+    /// what follows from that too.
+    fn flush_outbox(&mut self, now_ms: u64) {
+        if self.outbox.can_send_deferred() {
+            self.outbox.send_deferred(|at| self.entries.poll(at));
+        }
+        loop {
+            if let Some(inbox) = &mut self.inbox {
+                for answer in inbox.flush(now_ms) {
+                    self.outbox.add(answer, TERM, |_| None);
+                }
+            }
+            self.demand.notify(|| self.machine.demand());
+
+            let ended_sessions = self.outbox.flush();
+            if ended_sessions.is_empty() {
+                return;
+            }
+            for session in ended_sessions {
+                self.apply_entry(system(&Command::SessionDown(session)), now_ms);
+            }
+        }
+    }
+
+    /// Reports the queue's statistics to the node, if the last report was long enough ago.
+    fn report_statistics(&mut self, now_ms: u64) {
         self.reporter.note(&self.queue, now_ms, || {
             let head = self.machine.approximate_head();
+            let read = |at| self.entries.try_payload(at);
             let mut replica = QueueReport {
                 utilisation: self.utilisation.share(now_ms),
-                head_timestamp: self
-                    .head_timestamp
-                    .refresh(head, |at| self.entries.try_payload(at)),
+                head_timestamp: self.head_timestamp.refresh(head, read),
                 ..QueueReport::default()
             };
             replica.messages.deliver = self.outbox.stream_deliveries;
-            replica.gauges.memory = size_of::<Self>() as u64 + self.entries.memory() as u64;
+            replica.gauges.memory = (size_of::<Self>() + self.entries.memory()) as u64;
             report(&*self.machine, replica)
         });
     }
 
-    /// Applies the current settings from the metadata.
+    /// Applies the settings in `queue`, unless they are outdated or the queue is deleted already.
     fn apply_settings(&mut self, queue: Arc<Queue>, now_ms: u64) {
         let version = queue.configured;
         if version < self.queue.configured || self.queue.is_ended() {
@@ -443,25 +509,21 @@ impl TransientQueue {
         if self.queue.is_ended() {
             self.reporter.hurry();
         } else if version > self.machine.base().config_version {
-            let configure = super::config(&self.queue).to_proto(version);
-            self.apply(system(&Command::Configure(configure)), now_ms);
+            let configure = super::current_config(&self.queue).to_proto(version);
+            self.apply_entry(system(&Command::Configure(configure)), now_ms);
         }
     }
 
+    /// Asks `node` whether the queue's sessions there still exist.
     fn check_sessions(&mut self, node: NodeId) {
-        let mut asked: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-        for session in self
-            .machine
-            .base()
-            .sessions()
-            .filter(|session| session.node == node)
-        {
-            asked
-                .entry(session.incarnation)
-                .or_default()
-                .push(session.id);
+        let mut ids_by_incarnation: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+        for session in self.machine.base().sessions() {
+            if session.node == node {
+                let ids = ids_by_incarnation.entry(session.incarnation).or_default();
+                ids.push(session.id);
+            }
         }
-        for (incarnation, ids) in asked {
+        for (incarnation, ids) in ids_by_incarnation {
             let check = SessionCheck {
                 group: self.group(),
                 incarnation,
@@ -471,6 +533,7 @@ impl TransientQueue {
         }
     }
 
+    /// The part of the queue's description that needs its head message. Does not wait for the disk.
     fn details(&self, now_ms: u64) -> Details {
         let details = self.machine.details(0);
         let payload = details.head.and_then(|at| self.entries.try_payload(at));
@@ -479,11 +542,11 @@ impl TransientQueue {
             head_age_ms: stored_ms.map(|stored_ms| now_ms.saturating_sub(stored_ms)),
             head_timestamp: payload.as_ref().and_then(timestamp),
             cached: details.cached,
-            memory: (self.machine.memory() + size_of::<Self>()) as u64
-                + self.entries.memory() as u64,
+            memory: (self.machine.memory() + size_of::<Self>() + self.entries.memory()) as u64,
         }
     }
 
+    /// Describes the queue for operators, as a single replica that leads.
     fn describe(&self, in_detail: bool, now_ms: u64) -> Replica {
         Replica {
             group: self.group(),
@@ -495,39 +558,47 @@ impl TransientQueue {
     }
 }
 
-/// Whether a batch has to be deferred.
-fn must_wait(entries: &Entries, inbox: &Option<Box<dyn FanOut>>, batch: &[u8]) -> bool {
-    match inbox {
-        Some(inbox) => inbox.is_busy() && record::peek(batch).publishes > 0,
-        None => entries.must_wait(batch),
+/// Whether a batch has to be deferred: because it publishes to an inbox that is busy, or because it
+/// would have to be paged out to a disk that does not keep up.
+fn must_wait(entries: &Entries, inbox: Option<&dyn FanOut>, batch: &[u8]) -> bool {
+    let Some(inbox) = inbox else {
+        return entries.must_wait(batch);
+    };
+    if !inbox.is_busy() {
+        return false;
     }
+    let (_, publishes) = record::peek(batch);
+    publishes > 0
 }
 
-/// Read access to the queue's messages, for its dead letters.
-struct Memory<'a>(&'a dyn MessageMachine, &'a Entries);
+/// Read access to a transient queue's messages, for its dead letters and for browsing.
+struct EntryReader<'a> {
+    machine: &'a dyn MessageMachine,
+    entries: &'a Entries,
+}
 
-impl MessageSource for Memory<'_> {
+impl MessageSource for EntryReader<'_> {
     fn machine(&self) -> &dyn MessageMachine {
-        self.0
+        self.machine
     }
 
     fn read(&mut self, at: LogRef) -> Option<Bytes> {
-        self.1.payload(at)
+        self.entries.payload(at)
     }
 
     fn fetch(&mut self, at: LogRef) -> bool {
-        self.1.poll(at).is_ready()
+        self.entries.poll(at).is_ready()
     }
 }
 
-impl StreamLog for Memory<'_> {
+impl StreamLog for EntryReader<'_> {
     fn machine(&self) -> &dyn MessageMachine {
-        self.0
+        self.machine
     }
 
     /// Returns an entry's time and payload. The time is always 0: transient queues do not record
     /// it.
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
-        Some((0, self.1.entry(index)?))
+        Some((0, self.entries.entry(index)?))
     }
 }

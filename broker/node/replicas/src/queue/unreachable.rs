@@ -38,10 +38,10 @@ impl UnreachableNodes {
 
     /// Starts all timeouts again. The time in which this replica had no majority says nothing about
     /// the other nodes.
-    pub(super) fn restart(&mut self, now_ms: u64) {
-        self.nodes
-            .values_mut()
-            .for_each(|unreachable| unreachable.since_ms = now_ms);
+    pub(super) fn restart_timeouts(&mut self, now_ms: u64) {
+        for unreachable in self.nodes.values_mut() {
+            unreachable.since_ms = now_ms;
+        }
     }
 
     /// Must be called when this replica becomes the leader: the commands of the previous leader may
@@ -52,11 +52,14 @@ impl UnreachableNodes {
         }
     }
 
-    /// Counts the nodes as reported about which there is nothing to report.
-    pub(super) fn waive(&mut self, is_needless: impl Fn(NodeId) -> bool) {
-        self.nodes
-            .iter_mut()
-            .for_each(|(node, unreachable)| unreachable.is_reported |= is_needless(*node));
+    /// Treats the nodes for which `needs_no_report` returns true as reported, so that no timer runs
+    /// for them.
+    pub(super) fn skip_reports(&mut self, needs_no_report: impl Fn(NodeId) -> bool) {
+        for (node, unreachable) in &mut self.nodes {
+            if needs_no_report(*node) {
+                unreachable.is_reported = true;
+            }
+        }
     }
 
     /// When [`UnreachableNodes::timed_out`] next returns a node.
@@ -74,8 +77,8 @@ impl UnreachableNodes {
     pub(super) fn timed_out(&mut self, timeout_ms: u64, now_ms: u64) -> Vec<NodeId> {
         let mut timed_out = Vec::new();
         for (node, unreachable) in &mut self.nodes {
-            if !unreachable.is_reported && unreachable.since_ms.saturating_add(timeout_ms) <= now_ms
-            {
+            let has_timed_out = unreachable.since_ms.saturating_add(timeout_ms) <= now_ms;
+            if has_timed_out && !unreachable.is_reported {
                 unreachable.is_reported = true;
                 timed_out.push(*node);
             }

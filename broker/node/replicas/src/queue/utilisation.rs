@@ -24,10 +24,11 @@ impl Utilisation {
         }
     }
 
-    /// The average after a long time without a change.
-    pub(super) fn settled(has_waiting_messages: bool) -> Self {
+    /// The utilisation of a queue in which messages have, or have not, been waiting for a long
+    /// time.
+    pub(super) fn steady(has_waiting_messages: bool) -> Self {
         Self {
-            share: f64::from(!has_waiting_messages),
+            share: if has_waiting_messages { 0.0 } else { 1.0 },
             since_ms: 0,
             has_waiting_messages,
         }
@@ -35,7 +36,7 @@ impl Utilisation {
 
     /// Records whether messages wait for a consumer now. Cheap if nothing has changed.
     #[inline]
-    pub(super) fn note(&mut self, has_waiting_messages: bool, now_ms: u64) {
+    pub(super) fn record(&mut self, has_waiting_messages: bool, now_ms: u64) {
         if has_waiting_messages != self.has_waiting_messages {
             self.share = self.share(now_ms);
             self.since_ms = now_ms;
@@ -62,13 +63,13 @@ mod tests {
     #[test]
     fn it_falls_while_messages_wait_and_rises_again() {
         let mut utilisation = Utilisation::begin(0);
-        utilisation.note(false, 5_000);
+        utilisation.record(false, 5_000);
         assert!((utilisation.share(5_000) - 1.0).abs() < 1e-9);
-        utilisation.note(true, 10_000);
+        utilisation.record(true, 10_000);
         assert!((utilisation.share(11_000) - 0.5).abs() < 1e-9);
-        utilisation.note(true, 11_000);
+        utilisation.record(true, 11_000);
         assert!((utilisation.share(12_000) - 0.25).abs() < 1e-9);
-        utilisation.note(false, 12_000);
+        utilisation.record(false, 12_000);
         assert!((utilisation.share(13_000) - 0.625).abs() < 1e-9);
         assert!(utilisation.share(60_000) > 0.999);
         // If the clock was set back, no time has passed.

@@ -182,7 +182,7 @@ impl Start for Starter {
         let pool = self.transient_pool.clone();
         let kind = self
             .kinds
-            .of(&queue)
+            .for_queue(&queue)
             .expect("only a node's own protocols declare its inboxes");
         let open =
             move |queue, now_ms| TransientQueue::new(queue, kind, directory, client, pool, now_ms);

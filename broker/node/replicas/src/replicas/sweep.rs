@@ -24,9 +24,9 @@ use warren_directory::mailbox::{Mailbox, MailboxRef, Refused};
 use warren_directory::metrics::METRICS;
 use warren_proto::node::{Digests, node_message::Kind};
 
-use crate::queue::dormant::{Facts, Urgency};
+use crate::queue::dormant::{ClusterFacts, Urgency};
 use crate::queue::environment::Environment;
-use crate::queue::handle::{Found, Handle, SweepEvent};
+use crate::queue::handle::{HandleStatus, Handle, SweepEvent};
 
 pub mod actor;
 
@@ -248,7 +248,7 @@ impl Sweep {
                 changes_seen,
                 digests,
             } => {
-                let facts = Facts::new(&environment, now_ms);
+                let facts = ClusterFacts::new(&environment, now_ms);
                 // If the peer has changed meanwhile, the digests may be from an earlier
                 // incarnation. The change has begun another comparison.
                 if !facts.changes.has_changed(from, changes_seen) {
@@ -260,7 +260,7 @@ impl Sweep {
                 in_detail,
                 answer,
             } => {
-                let facts = Facts::new(&environment, now_ms);
+                let facts = ClusterFacts::new(&environment, now_ms);
                 handle.describe(&environment, in_detail, answer, &facts);
             }
         }
@@ -291,7 +291,7 @@ impl Sweep {
 
     /// Compares the digests in a message from `peer` with this node's replicas. Answers with their
     /// digests, unless the message is itself an answer.
-    fn compare(&mut self, peer: NodeId, message: Digests, facts: &Facts<'_>) {
+    fn compare(&mut self, peer: NodeId, message: Digests, facts: &ClusterFacts<'_>) {
         let this_node = self.environment.io.node;
         let mut answers = Vec::new();
         for digest in message.digests {
@@ -299,7 +299,7 @@ impl Sweep {
                 continue;
             };
             if let Some(answer) =
-                handle.compare((this_node, peer), digest, message.is_answer, facts)
+                handle.compare(this_node, peer, digest, message.is_answer, facts)
             {
                 answers.push(answer);
             }
@@ -362,7 +362,7 @@ impl Sweep {
     /// Does a bounded part of the work. `now_ms` is read at the start, and again at the end.
     pub fn step(&mut self, now_ms: impl Fn() -> u64) {
         let environment = self.environment.clone();
-        let facts = Facts::new(&environment, now_ms());
+        let facts = ClusterFacts::new(&environment, now_ms());
 
         for _ in 0..self.pace.openings {
             let Some(group) = self.unopened.pop_first() else {
@@ -413,16 +413,16 @@ impl Sweep {
 
     /// Finds out what a replica needs, and updates the sweep's sets and schedules accordingly.
     /// Returns the urgency of its chore if it must be woken.
-    fn visit(&mut self, group: GroupId, facts: &Facts<'_>) -> Option<Urgency> {
+    fn visit(&mut self, group: GroupId, facts: &ClusterFacts<'_>) -> Option<Urgency> {
         let found = self.handles.get(&group)?.visit(&self.environment, facts);
-        set_membership(&mut self.unopened, group, matches!(found, Found::Unopened));
+        set_membership(&mut self.unopened, group, matches!(found, HandleStatus::Unopened));
         let (chore, record) = match found {
-            Found::Asleep { chore, record } => (chore, record),
-            Found::Gone => {
+            HandleStatus::Asleep { chore, record } => (chore, record),
+            HandleStatus::Gone => {
                 self.handles.remove(&group);
                 (None, None)
             }
-            Found::Awake | Found::Unopened => (None, None),
+            HandleStatus::Awake | HandleStatus::Unopened => (None, None),
         };
         self.chores.set(group, chore);
 
@@ -485,7 +485,7 @@ impl Sweep {
     }
 
     /// Wakes the replicas with the most urgent chores, as many as the pace allows.
-    fn wake_replicas(&mut self, facts: &Facts<'_>) {
+    fn wake_replicas(&mut self, facts: &ClusterFacts<'_>) {
         self.busy.retain(|replica| {
             replica.handle.is_busy() && facts.now_ms.abs_diff(replica.woken_ms) < BUSY_MS_MAX
         });

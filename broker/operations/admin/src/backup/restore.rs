@@ -148,7 +148,7 @@ impl Admin {
                     catalog.exchange(&queue.vhost, &queue.name).is_some()
                 }
                 // Devices return by themselves, and a store keeps what they have stored.
-                Role::Store => match self.info.protocols.kinds.named(&queue.name) {
+                Role::Store => match self.info.protocols.kinds.for_protocol_queue(&queue.name) {
                     Ok(_) => continue,
                     Err(reason) => {
                         return Err(unchanged(&format!("{queue} cannot be restored: {reason}")));

@@ -14,80 +14,108 @@ use warren_cluster::GroupId;
 use warren_machines::base::Bounds;
 use warren_proto::record::{Exit, NumberRange};
 
-/// The shortest and the longest pause of a lane whose target takes nothing.
-const PAUSE_MS: (u64, u64) = (10, 1_000);
-/// How long a target that does not answer may keep the memory that other targets wait for, at
-/// first.
-pub(super) const PATIENCE_MS: u64 = 1_000;
+/// The first pause of a lane whose target takes nothing. Each further pause is twice as long.
+const PAUSE_MIN_MS: u64 = 10;
+/// The longest pause of a lane whose target takes nothing.
+const PAUSE_MAX_MS: u64 = 1_000;
+/// The shortest time for which a target that does not answer may keep the memory that other targets
+/// wait for.
+pub(super) const ANSWER_TIMEOUT_MS: u64 = 1_000;
 
 /// What has become of a dead letter's copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Answer {
+    /// The target has confirmed the copy.
     Taken,
     /// The target is at its length limit.
     Refused,
-    /// The target may or may not have it.
+    /// The target may or may not have the copy.
     Unknown,
 }
 
+/// The copy of one dead letter for one target. Ordered by the dead letter's number first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LetterCopy {
+    /// The number of the dead letter.
+    pub(super) id: u64,
+    pub(super) target: GroupId,
+}
+
+/// The lanes of all targets of one queue's dead letters.
 #[derive(Default)]
 pub(super) struct Lanes {
     bounds: Bounds,
     lanes: BTreeMap<GroupId, Lane>,
+    /// The dead letters that are in a lane, by their numbers.
     letters: BTreeMap<u64, Letter>,
-    /// The lanes that may send, each after its first dead letter.
-    due: BTreeSet<(u64, GroupId)>,
-    /// The paused lanes, each after the end of its pause.
+    /// The next copy of each lane that may send.
+    sendable: BTreeSet<LetterCopy>,
+    /// The end of the pause and the target of each paused lane.
     paused: BTreeSet<(u64, GroupId)>,
     /// The size of all unanswered copies.
-    bytes: usize,
-    /// The dead letters that may leave the queue.
-    pub(super) done: Vec<(Exit, u64)>,
+    unanswered_bytes: usize,
+    /// The dead letters that may leave the queue: the reason and the number of each.
+    pub(super) finished: Vec<(Exit, u64)>,
     /// The dead letters that have to be routed again.
-    pub(super) unrouted: RangeSet<u64>,
+    pub(super) to_reroute: RangeSet<u64>,
 }
 
 /// A dead letter that is in at least one lane.
 struct Letter {
-    lanes: u32,
-    /// What follows from the answers so far.
+    /// The number of lanes that still have the dead letter.
+    lane_count: u32,
+    /// The reason with which it leaves the queue, according to the answers so far.
     exit: Option<Exit>,
     is_at_least_once: bool,
     /// Whether its bindings have changed, so that it may have other targets.
     is_misrouted: bool,
 }
 
+/// The dead letters for one target.
 #[derive(Default)]
 struct Lane {
+    /// The numbers of the dead letters that have yet to be sent.
     backlog: RangeSet<u64>,
-    /// The sizes of the unanswered copies, and their sum.
-    sent: VecDeque<usize>,
-    bytes: usize,
-    /// The limit for `sent`. It starts again at 1 after a pause, and grows with each copy that is
-    /// taken.
+    /// The sizes of the unanswered copies, the oldest first.
+    unanswered: VecDeque<usize>,
+    /// The sum of `unanswered`.
+    unanswered_bytes: usize,
+    /// The most copies that may be unanswered. It starts again at 1 after a pause, and grows with
+    /// each copy that is taken.
     window: u32,
     is_paused: bool,
+    /// The length of the last pause. 0 once the target takes copies again.
     pause_ms: u64,
-    /// Since when the lane has waited for an answer, and how long it may: see [`PATIENCE_MS`].
-    since_ms: u64,
-    patience_ms: u64,
+    /// Since when the lane has waited for an answer.
+    waiting_since_ms: u64,
+    /// How long the lane may wait for an answer, if that is more than [`ANSWER_TIMEOUT_MS`].
+    answer_timeout_ms: u64,
 }
 
 impl Lane {
-    fn next(&self, bounds: Bounds) -> Option<u64> {
-        let has_room =
-            self.sent.len() < self.window as usize && self.bytes < bounds.window_bytes as usize;
-        self.backlog
-            .first()
-            .filter(|_| has_room && !self.is_paused)
-            .map(|first| first.start)
+    /// The number of the dead letter that the lane may send now.
+    fn next_sendable(&self, bounds: Bounds) -> Option<u64> {
+        let is_window_full = self.unanswered.len() >= self.window as usize
+            || self.unanswered_bytes >= bounds.window_bytes as usize;
+        if self.is_paused || is_window_full {
+            return None;
+        }
+        self.backlog.first().map(|ids| ids.start)
     }
 
-    /// Returns the end of the pause.
+    /// Pauses the lane for twice as long as last time, within the limits. Returns when the pause
+    /// ends.
     fn pause(&mut self, now_ms: u64) -> u64 {
         self.is_paused = true;
-        self.pause_ms = (2 * self.pause_ms).clamp(PAUSE_MS.0, PAUSE_MS.1);
+        self.pause_ms = (2 * self.pause_ms).clamp(PAUSE_MIN_MS, PAUSE_MAX_MS);
         now_ms + self.pause_ms
+    }
+
+    /// Removes the `count` oldest unanswered copies, and returns their size.
+    fn remove_answered(&mut self, count: u32) -> usize {
+        let bytes = self.unanswered.drain(..count as usize).sum();
+        self.unanswered_bytes -= bytes;
+        bytes
     }
 }
 
@@ -101,178 +129,209 @@ impl Lanes {
 
     /// Puts a dead letter into the lanes of its targets, of which there is at least one.
     pub(super) fn add(&mut self, id: u64, targets: &[GroupId], is_at_least_once: bool) {
+        assert!(!targets.is_empty(), "a dead letter in lanes has a target");
         let letter = Letter {
-            lanes: targets.len() as u32,
+            lane_count: targets.len() as u32,
             exit: None,
             is_at_least_once,
             is_misrouted: false,
         };
+        let previous = self.letters.insert(id, letter);
         assert!(
-            self.letters.insert(id, letter).is_none(),
+            previous.is_none(),
             "a dead letter is routed again only after it has left all lanes"
         );
-        for group in targets {
-            self.change(*group, |lane| lane.backlog.insert(id..id + 1));
+        for target in targets {
+            self.update_lane(*target, |lane| lane.backlog.insert(id..id + 1));
         }
     }
 
     /// Whether the unanswered copies leave memory for another one.
     pub(super) fn has_room(&self) -> bool {
-        self.bytes < 2 * self.bounds.window_bytes as usize
+        self.unanswered_bytes < 2 * self.bounds.window_bytes as usize
     }
 
-    /// The oldest dead letter from this number on that a lane may send, and that lane's target.
-    pub(super) fn next(&self, from: u64) -> Option<(u64, GroupId)> {
-        self.due.range((from, 0)..).next().copied()
+    /// A copy of the oldest dead letter that a lane may send now.
+    pub(super) fn next_copy(&self) -> Option<LetterCopy> {
+        self.sendable.first().copied()
     }
 
-    pub(super) fn sent(&mut self, (id, group): (u64, GroupId), len: usize, now_ms: u64) {
-        self.bytes += len;
-        self.change(group, |lane| {
-            if lane.sent.is_empty() {
-                lane.since_ms = now_ms;
+    /// A copy of the dead letter `id` that a lane may send now.
+    pub(super) fn next_copy_of(&self, id: u64) -> Option<LetterCopy> {
+        let first_possible = LetterCopy { id, target: 0 };
+        let copy = *self.sendable.range(first_possible..).next()?;
+        (copy.id == id).then_some(copy)
+    }
+
+    /// Records that a copy of `len` bytes was sent, and now waits for an answer.
+    pub(super) fn record_sent(&mut self, copy: LetterCopy, len: usize, now_ms: u64) {
+        self.unanswered_bytes += len;
+        self.update_lane(copy.target, |lane| {
+            if lane.unanswered.is_empty() {
+                lane.waiting_since_ms = now_ms;
             }
-            lane.backlog.remove(id..id + 1);
-            lane.sent.push_back(len);
-            lane.bytes += len;
+            lane.backlog.remove(copy.id..copy.id + 1);
+            lane.unanswered.push_back(len);
+            lane.unanswered_bytes += len;
         });
     }
 
-    /// Takes a dead letter out of a lane unsent. It is routed again once it has left its other
-    /// lanes.
-    pub(super) fn withdraw(&mut self, (id, group): (u64, GroupId)) {
-        self.change(group, |lane| lane.backlog.remove(id..id + 1));
-        self.letters
-            .entry(id)
-            .and_modify(|letter| letter.is_misrouted = true);
+    /// Takes a copy out of its lane without sending it. The dead letter is routed again once it has
+    /// left its other lanes.
+    pub(super) fn withdraw(&mut self, copy: LetterCopy) {
+        let LetterCopy { id, target } = copy;
+        self.update_lane(target, |lane| lane.backlog.remove(id..id + 1));
+        if let Some(letter) = self.letters.get_mut(&id) {
+            letter.is_misrouted = true;
+        }
         self.leave_lane(id, None);
     }
 
-    pub(super) fn answered(
+    /// Records the answer of `target` for its oldest unanswered copies, those of the dead letters
+    /// `ids`. If any of them has to be sent again, the lane pauses first.
+    pub(super) fn record_answer(
         &mut self,
-        group: GroupId,
+        target: GroupId,
         ids: NumberRange,
         answer: Answer,
         now_ms: u64,
     ) {
-        let mut again = Vec::new();
+        let mut to_resend = Vec::new();
         for id in ids.numbers() {
             match answer {
                 Answer::Taken => self.leave_lane(id, Some(Exit::DeadLettered)),
                 Answer::Refused if !self.letters[&id].is_at_least_once => {
-                    self.leave_lane(id, Some(Exit::Refused))
+                    self.leave_lane(id, Some(Exit::Refused));
                 }
-                Answer::Refused | Answer::Unknown => again.push(id..id + 1),
+                Answer::Refused | Answer::Unknown => to_resend.push(id..id + 1),
             }
         }
+
         let window_max = self.bounds.window;
-        let (bytes, pause_ends_ms) = self.change(group, |lane| {
-            let bytes: usize = lane.sent.drain(..ids.len as usize).sum();
-            lane.bytes -= bytes;
+        let mut pause_end_ms = None;
+        let answered_bytes = self.update_lane(target, |lane| {
             if answer != Answer::Unknown {
-                lane.patience_ms =
-                    2 * now_ms.abs_diff(std::mem::replace(&mut lane.since_ms, now_ms));
+                // The next answer may take twice as long as this one.
+                lane.answer_timeout_ms = 2 * now_ms.abs_diff(lane.waiting_since_ms);
+                lane.waiting_since_ms = now_ms;
             }
-            if again.is_empty() {
+            if to_resend.is_empty() {
                 lane.window = window_max.min(lane.window + ids.len);
                 lane.pause_ms = 0;
-                return (bytes, None);
+            } else {
+                lane.backlog.extend(to_resend);
+                if !lane.is_paused {
+                    pause_end_ms = Some(lane.pause(now_ms));
+                }
             }
-            lane.backlog.extend(again);
-            (bytes, (!lane.is_paused).then(|| lane.pause(now_ms)))
+            lane.remove_answered(ids.len)
         });
-        self.bytes -= bytes;
-        self.paused
-            .extend(pause_ends_ms.map(|ends_ms| (ends_ms, group)));
+
+        self.unanswered_bytes -= answered_bytes;
+        if let Some(end_ms) = pause_end_ms {
+            self.paused.insert((end_ms, target));
+        }
     }
 
-    /// Ends the pauses that are over, for the targets that have answered everything.
-    pub(super) fn resume(&mut self, has_answered: impl Fn(GroupId) -> bool, now_ms: u64) {
-        for (_, group) in
-            Vec::from_iter(self.paused.extract_if(..=(now_ms, GroupId::MAX), |_| true))
+    /// Ends the pauses that are over. A lane whose target has not answered everything yet pauses
+    /// again instead.
+    pub(super) fn resume(&mut self, has_answered_all: impl Fn(GroupId) -> bool, now_ms: u64) {
+        while let Some(&(end_ms, target)) = self.paused.first()
+            && end_ms <= now_ms
         {
-            if has_answered(group) {
-                self.change(group, |lane| (lane.is_paused, lane.window) = (false, 1));
+            self.paused.pop_first();
+            if has_answered_all(target) {
+                self.update_lane(target, |lane| {
+                    lane.is_paused = false;
+                    lane.window = 1;
+                });
             } else {
-                let ends_ms = self.change(group, |lane| lane.pause(now_ms));
-                self.paused.insert((ends_ms, group));
+                let next_end_ms = self.update_lane(target, |lane| lane.pause(now_ms));
+                self.paused.insert((next_end_ms, target));
             }
         }
     }
 
     /// When to call [`Lanes::resume`].
     pub(super) fn next_resume_ms(&self) -> Option<u64> {
-        self.paused.first().map(|(ends_ms, _)| *ends_ms)
+        self.paused.first().map(|(end_ms, _)| *end_ms)
     }
 
-    /// The targets whose unanswered copies should be given up, and sent again when they answer.
-    /// Each gets twice as long the next time, so that a slow one makes progress.
-    pub(super) fn take_silent(&mut self, now_ms: u64) -> Vec<GroupId> {
-        let waiting = self
-            .lanes
-            .iter_mut()
-            .filter(|(_, lane)| !lane.sent.is_empty());
-        let silent = waiting.filter_map(|(group, lane)| {
-            let patience_ms = lane.patience_ms.max(PATIENCE_MS);
-            (now_ms.abs_diff(lane.since_ms) >= patience_ms).then(|| {
-                lane.patience_ms = 2 * patience_ms;
-                *group
-            })
-        });
-        silent.collect()
+    /// Returns the targets that have not answered in time. The caller should give up their copies,
+    /// which are sent again when the target answers. Each gets twice as long the next time, so that
+    /// a slow one makes progress.
+    pub(super) fn take_overdue_targets(&mut self, now_ms: u64) -> Vec<GroupId> {
+        let mut overdue = Vec::new();
+        for (target, lane) in &mut self.lanes {
+            let timeout_ms = lane.answer_timeout_ms.max(ANSWER_TIMEOUT_MS);
+            let waited_ms = now_ms.abs_diff(lane.waiting_since_ms);
+            if !lane.unanswered.is_empty() && waited_ms >= timeout_ms {
+                lane.answer_timeout_ms = 2 * timeout_ms;
+                overdue.push(*target);
+            }
+        }
+        overdue
     }
 
-    /// Removes the lane of a deleted target, all of whose copies were [answered](Lanes::answered).
-    pub(super) fn remove(&mut self, group: GroupId) {
-        let backlog = self.change(group, |lane| std::mem::take(&mut lane.backlog));
+    /// Removes the lane of a deleted target. [`Lanes::record_answer`] must have been called for all
+    /// copies that were sent to it.
+    pub(super) fn remove(&mut self, target: GroupId) {
+        let backlog = self.update_lane(target, |lane| std::mem::take(&mut lane.backlog));
+        let removed = self.lanes.remove(&target);
         assert!(
-            self.lanes
-                .remove(&group)
-                .is_some_and(|lane| lane.sent.is_empty()),
+            removed.is_some_and(|lane| lane.unanswered.is_empty()),
             "no copy is forgotten"
         );
-        self.paused.retain(|(_, other)| *other != group);
-        backlog
-            .into_iter()
-            .flatten()
-            .for_each(|id| self.leave_lane(id, None));
+        self.paused.retain(|(_, other)| *other != target);
+        for id in backlog.into_iter().flatten() {
+            self.leave_lane(id, None);
+        }
     }
 
-    /// All targets so far that still exist.
+    /// The targets that dead letters were routed to, without the deleted ones.
     pub(super) fn targets(&self) -> impl Iterator<Item = GroupId> {
         self.lanes.keys().copied()
     }
 
+    /// Records that one lane is done with the dead letter `id`. `exit` is `None` if its target has
+    /// given no answer. After the last lane, the dead letter is finished or has to be routed again.
     fn leave_lane(&mut self, id: u64, exit: Option<Exit>) {
-        let letter = self
-            .letters
-            .get_mut(&id)
-            .expect("a dead letter in a lane has a record");
-        letter.lanes -= 1;
-        if letter.exit != Some(Exit::Refused) {
-            letter.exit = exit.or(letter.exit);
+        let letter = self.letters.get_mut(&id);
+        let letter = letter.expect("a dead letter in a lane has a record");
+        letter.lane_count -= 1;
+        // One target's refusal outweighs the confirms of the others.
+        if exit.is_some() && letter.exit != Some(Exit::Refused) {
+            letter.exit = exit;
         }
-        if letter.lanes == 0 {
-            match letter.exit.filter(|_| !letter.is_misrouted) {
-                Some(exit) => self.done.push((exit, id)),
-                None => self.unrouted.insert(id..id + 1),
-            }
-            self.letters.remove(&id);
+        if letter.lane_count > 0 {
+            return;
         }
+
+        match letter.exit {
+            Some(exit) if !letter.is_misrouted => self.finished.push((exit, id)),
+            _ => self.to_reroute.insert(id..id + 1),
+        }
+        self.letters.remove(&id);
     }
 
-    /// Changes a lane, and keeps `due` in step.
-    fn change<T>(&mut self, group: GroupId, change: impl FnOnce(&mut Lane) -> T) -> T {
-        let lane = self.lanes.entry(group).or_insert_with(|| Lane {
+    /// Lets `update` change the lane of `target`, which is created if necessary, and then brings
+    /// `sendable` up to date.
+    fn update_lane<T>(&mut self, target: GroupId, update: impl FnOnce(&mut Lane) -> T) -> T {
+        let lane = self.lanes.entry(target).or_insert_with(|| Lane {
             window: self.bounds.window,
             ..Lane::default()
         });
-        let before = lane.next(self.bounds);
-        let result = change(lane);
-        let after = lane.next(self.bounds);
-        if before != after {
-            before.map(|id| self.due.remove(&(id, group)));
-            self.due.extend(after.map(|id| (id, group)));
+        let next_before = lane.next_sendable(self.bounds);
+        let result = update(lane);
+        let next_after = lane.next_sendable(self.bounds);
+
+        if next_before != next_after {
+            if let Some(id) = next_before {
+                self.sendable.remove(&LetterCopy { id, target });
+            }
+            if let Some(id) = next_after {
+                self.sendable.insert(LetterCopy { id, target });
+            }
         }
         result
     }

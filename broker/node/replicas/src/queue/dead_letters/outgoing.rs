@@ -35,7 +35,7 @@ pub(super) struct OutgoingMessage<'a> {
     pub(super) fallback_keys: Option<Vec<String>>,
     /// The number of the message's own routing keys, even if `x-dead-letter-routing-key` replaces
     /// them.
-    keys_len: usize,
+    key_count: usize,
     /// The headers that the message had in the queue.
     headers: Table,
     /// The message's TTL in the target queue.
@@ -43,39 +43,47 @@ pub(super) struct OutgoingMessage<'a> {
 }
 
 impl<'a> OutgoingMessage<'a> {
-    /// Builds the message for a dead letter. Returns `None` if the payload is not a valid message.
+    /// Builds the message for a dead letter that has died in `queue` and leaves by `route`. Returns
+    /// `None` if the payload is not a valid message.
     pub(super) fn from_dead_letter(
         queue: &str,
-        (dead, route): (&DeadLetter, &Route),
+        letter: &DeadLetter,
+        route: &Route,
         payload: &'a Bytes,
     ) -> Option<Self> {
         let mut message = Message::read(payload).ok()?;
         let properties = message.properties().unwrap_or_default();
         let headers = properties.headers.unwrap_or_default();
         let note = bridge_note(&Stored::decode(payload).ok()?).unwrap_or_default();
-        let mut exchange = text(message.stored.exchange);
-        let mut keys = Keys::of(&message.stored, &headers);
+
+        // A message that came through a bridge dies with the exchange and the keys that it had in
+        // its source queue.
+        let mut exchange = lossy_string(message.stored.exchange);
+        let mut keys = RoutingKeys::read(&message.stored, &headers);
         let mut fallback_keys = None;
         if !note.routing_keys.is_empty() {
-            fallback_keys = Some(keys.all).filter(|_| route.routing_key.is_none());
+            if route.routing_key.is_none() {
+                fallback_keys = Some(keys.all);
+            }
             exchange = note.exchange;
-            keys = Keys {
+            keys = RoutingKeys {
                 all: note.routing_keys.clone(),
                 visible: note.routing_keys,
             };
         }
+
         let mut deaths = if note.keeps_deaths {
             annotations::deaths_in(&headers)
         } else {
             earlier_deaths(&message, &headers)
         };
-        let is_same = |death: &Death| death.queue == queue && death.reason == dead.reason.name();
+        let is_same = |death: &Death| death.queue == queue && death.reason == letter.reason.name();
         let mut death = match deaths.iter().position(is_same) {
-            Some(at) => deaths.remove(at),
+            Some(position) => deaths.remove(position),
             None => Death {
                 queue: queue.to_owned(),
-                reason: dead.reason.name().to_owned(),
-                time_ms: dead.time_ms,
+                reason: letter.reason.name().to_owned(),
+                time_ms: letter.time_ms,
                 exchange: exchange.clone(),
                 routing_keys: keys.visible,
                 expiration: properties.expiration.map(|text| text.to_string()),
@@ -84,19 +92,22 @@ impl<'a> OutgoingMessage<'a> {
         };
         death.count = death.count.saturating_add(1);
         death.is_replayed = false;
-        death.is_first |= !deaths.iter().any(|other| other.is_first);
-        death.last_time_ms = dead.time_ms;
+        if !deaths.iter().any(|other| other.is_first) {
+            death.is_first = true;
+        }
+        death.last_time_ms = letter.time_ms;
         death.last_exchange = exchange;
         deaths.insert(0, death);
+
         message.annotations.deaths = deaths;
         message.annotations.is_expiration_removed = true;
-        message.annotations.failed = message.annotations.failed.saturating_add(dead.failed);
-        if let Some(modified) = &dead.modified {
+        message.annotations.failed = message.annotations.failed.saturating_add(letter.failed);
+        if let Some(modified) = &letter.modified {
             modified.add_to(&mut message.annotations);
         }
         Some(Self {
             message,
-            keys_len: keys.all.len(),
+            key_count: keys.all.len(),
             fallback_keys,
             routing_keys: match &route.routing_key {
                 Some(key) => vec![key.to_string()],
@@ -114,12 +125,12 @@ impl<'a> OutgoingMessage<'a> {
         let mut message = Message::read(payload).ok()?;
         let properties = message.properties().unwrap_or_default();
         let headers = properties.headers.unwrap_or_default();
-        let routing_keys = Keys::of(&message.stored, &headers).all;
+        let routing_keys = RoutingKeys::read(&message.stored, &headers).all;
         message.annotations.delayed_ms =
             was_delayed.then(|| delay_of(&headers).unwrap_or_default().max(0));
         Some(Self {
             message,
-            keys_len: routing_keys.len(),
+            key_count: routing_keys.len(),
             fallback_keys: None,
             routing_keys,
             headers,
@@ -136,16 +147,17 @@ impl<'a> OutgoingMessage<'a> {
         headers
     }
 
-    /// The message as its targets store it. `payload` is the one that it was built from.
+    /// Encodes the message as its targets store it. `payload` must be the publish payload that this
+    /// message was built from, whose body is shared.
     pub(super) fn to_publish(&self, exchange: &[u8], payload: &Bytes) -> OwnedPublish {
         let stored = self.message.stored;
-        let mut further = Vec::new();
+        let mut additional_keys = Vec::new();
         for key in &self.routing_keys[1..] {
-            put_short_string(&mut further, key.as_bytes());
+            put_short_string(&mut additional_keys, key.as_bytes());
         }
         OwnedPublish::of(&Publish {
             is_moved: false,
-            bcc: &further,
+            bcc: &additional_keys,
             annotations: &self.message.annotations.encode_to_vec(),
             exchange,
             routing_key: self.routing_keys[0].as_bytes(),
@@ -157,11 +169,10 @@ impl<'a> OutgoingMessage<'a> {
     pub(super) fn steps(&self) -> u32 {
         let stored = &self.message.stored;
         let bytes = stored.properties.len() + stored.bcc.len();
-        let annotations = stored
-            .annotations
-            .len()
-            .max(self.message.annotations.modified.len());
-        let steps = bytes / BYTES_PER_STEP + annotations + STEPS_PER_KEY * (self.keys_len - 1);
+        let modified = &self.message.annotations.modified;
+        let annotation_bytes = stored.annotations.len().max(modified.len());
+        let additional_keys = self.key_count - 1;
+        let steps = bytes / BYTES_PER_STEP + annotation_bytes + STEPS_PER_KEY * additional_keys;
         u32::try_from(steps).unwrap_or(u32::MAX)
     }
 
@@ -171,14 +182,18 @@ impl<'a> OutgoingMessage<'a> {
         self.automatic_deaths().any(|death| death.queue == queue)
     }
 
-    /// Whether it was dead-lettered anywhere before this time, and was neither rejected nor
-    /// replayed since.
+    /// Whether the message was dead-lettered anywhere before this time, and was neither rejected
+    /// nor replayed since.
     pub(super) fn has_died_before(&self) -> bool {
-        self.automatic_deaths()
-            .enumerate()
-            .any(|(nth, death)| nth > 0 || death.count > 1)
+        let mut deaths = self.automatic_deaths();
+        let Some(latest) = deaths.next() else {
+            return false;
+        };
+        latest.count > 1 || deaths.next().is_some()
     }
 
+    /// The message's deaths since a consumer last rejected it or an operator replayed it, the
+    /// latest first.
     fn automatic_deaths(&self) -> impl Iterator<Item = &Death> {
         let deaths = self.message.annotations.deaths.iter();
         deaths.take_while(|death| death.reason != Reason::Rejected.name() && !death.is_replayed)
@@ -196,31 +211,37 @@ impl Revived {
     pub fn new(payload: &Bytes, target: &str) -> Option<Self> {
         let mut message = Message::read(payload).ok()?;
         let mut stored = message.stored;
-        let mut deaths =
-            earlier_deaths(&message, &message.properties()?.headers.unwrap_or_default());
+        let headers = message.properties()?.headers.unwrap_or_default();
+        let mut deaths = earlier_deaths(&message, &headers);
         for death in &mut deaths {
             death.is_replayed = true;
         }
         message.annotations.failed = 0;
+
+        // The first death has recorded the exchange and the routing keys of the original publish.
         let mut bcc = stored.bcc.to_vec();
-        let (exchange, key);
-        if let Some(first) = deaths.iter().find(|death| death.is_first) {
-            let mut keys = first.routing_keys.iter().map(String::as_str);
-            exchange = ShortStr::cut(&first.exchange);
-            key = ShortStr::cut(keys.next().unwrap_or_default());
+        let exchange;
+        let routing_key;
+        if let Some(first_death) = deaths.iter().find(|death| death.is_first) {
+            let mut keys = first_death.routing_keys.iter().map(String::as_str);
+            exchange = ShortStr::cut(&first_death.exchange);
+            routing_key = ShortStr::cut(keys.next().unwrap_or_default());
             stored.exchange = exchange.as_bytes();
-            stored.routing_key = key.as_bytes();
-            let known: BTreeSet<&[u8]> = short_strings(stored.bcc).collect();
-            for key in keys.filter(|key| !known.contains(key.as_bytes())) {
+            stored.routing_key = routing_key.as_bytes();
+
+            let stored_keys: BTreeSet<&[u8]> = short_strings(stored.bcc).collect();
+            for key in keys.filter(|key| !stored_keys.contains(key.as_bytes())) {
                 put_short_string(&mut bcc, key.as_bytes());
             }
-            if first.queue == target
-                && let Some(Ok(ttl_ms)) = first.expiration.as_deref().map(expiration_ms)
+            if first_death.queue == target
+                && let Some(expiration) = &first_death.expiration
+                && let Ok(ttl_ms) = expiration_ms(expiration)
             {
                 stored.ttl_ms = Some(ttl_ms);
                 message.annotations.is_expiration_removed = false;
             }
         }
+
         if !deaths.is_empty() {
             message.annotations.deaths = deaths;
         }
@@ -232,6 +253,7 @@ impl Revived {
         })))
     }
 
+    /// The message to publish to the target queue.
     pub fn as_publish(&self) -> Publish<'_> {
         self.0.as_publish()
     }
@@ -241,49 +263,55 @@ impl Revived {
 /// sent it to this queue, whatever its headers say. A dead letter that a client has published again
 /// keeps them only through a delayed exchange.
 fn earlier_deaths(message: &Message<'_>, headers: &Table) -> Vec<Death> {
-    match (message.stored.origin, &message.annotations.deaths[..]) {
-        (None, _) => Vec::new(),
-        (Some(_), []) => annotations::deaths_in(headers),
-        (Some(_), deaths) => deaths.to_vec(),
+    if message.stored.origin.is_none() {
+        Vec::new()
+    } else if message.annotations.deaths.is_empty() {
+        annotations::deaths_in(headers)
+    } else {
+        message.annotations.deaths.clone()
     }
 }
 
-fn text(bytes: &[u8]) -> String {
+fn lossy_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// A message's routing key and the additional keys from its CC and BCC headers.
-struct Keys {
+struct RoutingKeys {
+    /// All keys, the message's own routing key first.
     all: Vec<String>,
     /// The routing keys without those from the BCC header.
     visible: Vec<String>,
 }
 
-impl Keys {
-    fn of(stored: &Stored<'_>, headers: &Table) -> Self {
-        let cc = headers
-            .get("CC")
-            .and_then(Value::as_array)
-            .unwrap_or_default();
-        let cc = || cc.iter().filter_map(Value::as_str);
-        let others = short_strings(stored.bcc).map(text);
-        let key = || std::iter::once(text(stored.routing_key));
-        if stored.origin.is_some() {
-            // A dead letter stores all its additional routing keys in `bcc`. Its CC header may be
-            // left over from an earlier publish.
-            let cc: BTreeSet<&str> = cc().collect();
-            let all: Vec<String> = key().chain(others).collect();
-            let visible = all[1..]
-                .iter()
-                .filter(|key| cc.contains(key.as_str()))
-                .cloned();
-            let visible = key().chain(visible).collect();
-            Self { all, visible }
-        } else {
-            let visible: Vec<String> = key().chain(cc().map(str::to_owned)).collect();
-            let all = visible.iter().cloned().chain(others).collect();
-            Self { all, visible }
+impl RoutingKeys {
+    /// Collects the keys of a stored message that has these headers.
+    fn read(stored: &Stored<'_>, headers: &Table) -> Self {
+        let cc_header = headers.get("CC").and_then(Value::as_array);
+        let cc_keys = cc_header
+            .unwrap_or_default()
+            .iter()
+            .filter_map(Value::as_str);
+        let bcc_keys = short_strings(stored.bcc).map(lossy_string);
+        let mut visible = vec![lossy_string(stored.routing_key)];
+
+        if stored.origin.is_none() {
+            visible.extend(cc_keys.map(str::to_owned));
+            let all = visible.iter().cloned().chain(bcc_keys).collect();
+            return Self { all, visible };
         }
+
+        // A dead letter stores all its additional routing keys in `bcc`. Its CC header may be left
+        // over from an earlier publish.
+        let cc_keys: BTreeSet<&str> = cc_keys.collect();
+        let mut all = visible.clone();
+        for key in bcc_keys {
+            if cc_keys.contains(key.as_str()) {
+                visible.push(key.clone());
+            }
+            all.push(key);
+        }
+        Self { all, visible }
     }
 }
 

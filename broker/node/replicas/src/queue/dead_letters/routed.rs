@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use warren_cluster::{GroupId, NodeId};
-use warren_machines::base::{MessageMachine, Route};
+use warren_machines::base::{DeadLetter, MessageMachine, Route};
 use warren_machines::metadata::{Catalog, Purpose, Queue, Unroutable};
 use warren_model::exchange::{RoutingInput, Work};
 use warren_proto::record::{Exit, Origin};
@@ -10,158 +10,237 @@ use warren_session::session::deferred::OwnedPublish;
 
 use super::outgoing::OutgoingMessage;
 
-/// A dead letter that is ready to be sent.
+/// A dead letter that is ready to be sent, or to wait or leave for lack of a target.
 pub(super) struct Routed {
+    /// Identifies the dead letter, so that its targets can detect duplicates.
     pub(super) origin: Origin,
     pub(super) message: OwnedPublish,
-    /// At least one, ascending.
-    pub(super) targets: Result<Vec<GroupId>, NoTarget>,
+    /// The groups of the target queues: at least one, ascending.
+    pub(super) targets: Result<Vec<GroupId>, Unrouted>,
     /// Whether a target was left out because the message would go round for ever.
     pub(super) closes_cycle: bool,
     pub(super) is_at_least_once: bool,
-    /// Its TTL in an ordinary queue, and its delay in a delayed exchange.
+    /// The message's TTL if the target is an ordinary queue.
     pub(super) ttl_ms: Option<u64>,
+    /// The message's delay if the target belongs to a delayed exchange.
     pub(super) delay_ms: Option<u64>,
     /// The message's number as a broadcast, if its targets share it.
     pub(super) broadcast: Option<u64>,
-    /// What it has cost, in routing steps.
+    /// The cost of building and routing the message, in routing steps.
     pub(super) steps: u32,
 }
 
 /// What becomes of a dead letter without a target.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum NoTarget {
+pub(super) enum Unrouted {
+    /// The dead letter leaves its queue with this reason.
     Leaves(Exit),
-    /// It waits for other bindings.
-    Waits,
-    /// It waits until this node has rebuilt an exchange.
-    Unknown,
+    /// The dead letter waits for other bindings.
+    AwaitsBindings,
+    /// The dead letter waits until this node has rebuilt an exchange that has failed.
+    AwaitsExchange,
+}
+
+/// Everything that routing one dead letter depends on, except for the route to try.
+struct Router<'a> {
+    /// The queue that holds the dead letter.
+    queue: &'a Queue,
+    /// The name of the queue in which the message has died.
+    died_in: &'a str,
+    letter: &'a DeadLetter,
+    origin: Origin,
+    payload: &'a Bytes,
+    catalog: &'a Catalog,
+    node: NodeId,
+    /// False for a message that a hidden queue only sends on, such as a delayed one.
+    has_died: bool,
+    is_at_least_once: bool,
 }
 
 impl Routed {
-    /// Routes the dead letter that `origin` names, on `node`. Returns `None` if the payload is not
-    /// a message.
+    /// Routes the dead letter of `queue` that `origin` names, on `node`. Returns `None` if the
+    /// machine does not have it, or if the payload is not a message.
     pub(super) fn new(
-        (queue, machine): (&Queue, &dyn MessageMachine),
-        origin: Origin,
+        queue: &Queue,
+        machine: &dyn MessageMachine,
+        mut origin: Origin,
         payload: &Bytes,
         catalog: &Catalog,
         node: NodeId,
     ) -> Option<Self> {
-        let (letter, own) = machine.base().dead_letter(origin.id)?;
-        let origin = Origin {
-            group: origin.group
-                | if own.is_at_least_once {
-                    Origin::RETRIED
-                } else {
-                    0
-                },
-            ..origin
-        };
-        let has_died =
-            matches!(queue.purpose, Purpose::Clients | Purpose::Ended) || own.queue.is_some();
-        let name = own.queue.as_ref().unwrap_or(&queue.name);
-        let by = |route: &Route| {
-            let mut outgoing = match has_died {
-                true => OutgoingMessage::from_dead_letter(name, (letter, route), payload)?,
-                false => OutgoingMessage::as_published(payload, queue.is_delay())?,
-            };
-            let published_to = outgoing.message.stored.exchange;
-            let exchange = route
-                .exchange
-                .as_deref()
-                .map_or_else(|| String::from_utf8_lossy(published_to), Into::into);
-            let keys: Vec<&str> = outgoing.routing_keys.iter().map(String::as_str).collect();
-            let headers =
-                may_read_headers(catalog, &queue.vhost, &exchange).then(|| outgoing.headers());
-            let mut arrival = RoutingInput {
-                routing_keys: &keys,
-                headers: headers.as_ref(),
-                properties: &outgoing.message.published_properties(payload),
-                draw: pseudo_random(queue.group, origin.id),
-                work: Work::default(),
-                node,
-            };
-            let mut found = catalog.route(&queue.vhost, &exchange, &arrival);
-            let fallback = outgoing
-                .fallback_keys
-                .take()
-                .filter(|_| found.as_ref().is_ok_and(Vec::is_empty));
-            let fallback_keys: Vec<&str> = fallback.iter().flatten().map(String::as_str).collect();
-            if fallback.is_some() {
-                arrival.routing_keys = &fallback_keys;
-                found = catalog.route(&queue.vhost, &exchange, &arrival);
-            }
-            let is_own_store =
-                |target: &Queue| target.purpose == Purpose::Store && target.group == queue.group;
-            // A store has given what it sends on to its own subscribers already.
-            found
-                .iter_mut()
-                .for_each(|all| all.retain(|target| has_died || !is_own_store(target)));
-            let is_cycle = |target: &Queue| match is_own_store(target) {
-                true => outgoing.has_died_before(),
-                false => has_died && outgoing.is_cycle(&target.name),
-            };
-            let open = found.iter().flatten().filter(|target| !is_cycle(target));
-            let open: Vec<GroupId> = open.map(|target| target.group).collect();
-            let closes_cycle = found.as_ref().is_ok_and(|all| open.len() < all.len());
-            let targets = match found {
-                Ok(_) if !open.is_empty() => Ok(open),
-                Ok(_) if closes_cycle => Err(NoTarget::Leaves(Exit::Cycle)),
-                Ok(_) | Err(Unroutable::NoExchange) if has_died && own.is_at_least_once => {
-                    Err(NoTarget::Waits)
-                }
-                Ok(_) | Err(Unroutable::NoExchange) => Err(NoTarget::Leaves(Exit::NoRoute)),
-                Err(Unroutable::TooMuchWork) => Err(NoTarget::Waits),
-                Err(Unroutable::ExchangeFailed) => Err(NoTarget::Unknown),
-            };
-            let steps = outgoing.steps().saturating_add(arrival.work.steps());
-            let delay_ms = arrival.delay_ms();
-            outgoing.routing_keys = fallback.unwrap_or(outgoing.routing_keys);
-            Some(Self {
-                origin,
-                // A delayed message keeps the exchange that it was published to.
-                message: outgoing.to_publish(
-                    if has_died {
-                        exchange.as_bytes()
-                    } else {
-                        published_to
-                    },
-                    payload,
-                ),
-                targets,
-                closes_cycle,
-                is_at_least_once: own.is_at_least_once,
-                ttl_ms: outgoing.ttl_ms,
-                delay_ms,
-                broadcast: None,
-                steps,
-            })
-        };
-        let routed = by(own)?;
-        let present = machine.base().config.route();
-        // So an operator can correct a policy that has named the wrong exchange or key.
-        if routed.targets == Err(NoTarget::Waits) && present.exchange.is_some() && present != *own {
-            let other = by(&present)?;
-            let steps = routed.steps.saturating_add(other.steps);
-            return Some(Self {
-                steps,
-                ..if other.targets.is_ok() { other } else { routed }
-            });
+        let (letter, stored_route) = machine.base().dead_letter(origin.id)?;
+        if stored_route.is_at_least_once {
+            origin.group |= Origin::RETRIED;
         }
-        Some(routed)
+        let is_ordinary_queue = matches!(queue.purpose, Purpose::Clients | Purpose::Ended);
+        let router = Router {
+            queue,
+            died_in: stored_route.queue.as_ref().unwrap_or(&queue.name),
+            letter,
+            origin,
+            payload,
+            catalog,
+            node,
+            has_died: is_ordinary_queue || stored_route.queue.is_some(),
+            is_at_least_once: stored_route.is_at_least_once,
+        };
+        let routed = router.route(stored_route)?;
+
+        // If the route from the time of the death leads nowhere, the queue's current one is tried.
+        // So an operator can correct a policy that has named the wrong exchange or key.
+        let current_route = machine.base().config.route();
+        let has_other_route = current_route.exchange.is_some() && current_route != *stored_route;
+        if routed.targets != Err(Unrouted::AwaitsBindings) || !has_other_route {
+            return Some(routed);
+        }
+        let rerouted = router.route(&current_route)?;
+        let steps = routed.steps.saturating_add(rerouted.steps);
+        let chosen = if rerouted.targets.is_ok() {
+            rerouted
+        } else {
+            routed
+        };
+        Some(Self { steps, ..chosen })
+    }
+
+    /// Whether the queue with this group is one of the targets.
+    pub(super) fn has_target(&self, group: GroupId) -> bool {
+        let targets = self.targets.as_ref();
+        targets.is_ok_and(|targets| targets.binary_search(&group).is_ok())
     }
 }
 
-/// Whether routing through this exchange may need the headers, which cost more to build than all
-/// the rest.
-fn may_read_headers(catalog: &Catalog, vhost: &str, name: &str) -> bool {
-    !name.is_empty()
-        && catalog.exchange(vhost, name).is_none_or(|exchange| {
-            exchange.uses_more_than_the_key()
-                || exchange.alternate.is_some()
-                || catalog.exchange_bindings_from(vhost, name).next().is_some()
+impl Router<'_> {
+    /// Builds the outgoing message for `route`, and finds its targets. Returns `None` if the
+    /// payload is not a message.
+    fn route(&self, route: &Route) -> Option<Routed> {
+        let vhost = &self.queue.vhost;
+        let mut outgoing = if self.has_died {
+            OutgoingMessage::from_dead_letter(self.died_in, self.letter, route, self.payload)?
+        } else {
+            OutgoingMessage::as_published(self.payload, self.queue.is_delay())?
+        };
+        let published_to = outgoing.message.stored.exchange;
+        let exchange = match route.exchange.as_deref() {
+            Some(name) => name.into(),
+            None => String::from_utf8_lossy(published_to),
+        };
+
+        let keys: Vec<&str> = outgoing.routing_keys.iter().map(String::as_str).collect();
+        let headers = may_read_headers(self.catalog, vhost, &exchange).then(|| outgoing.headers());
+        let mut input = RoutingInput {
+            routing_keys: &keys,
+            headers: headers.as_ref(),
+            properties: &outgoing.message.published(self.payload),
+            draw: pseudo_random(self.queue.group, self.origin.id),
+            work: Work::default(),
+            node: self.node,
+        };
+        let mut queues = self.catalog.route(vhost, &exchange, &input);
+
+        // A message that came through a bridge has a second set of keys to try.
+        let mut fallback = None;
+        if queues.as_ref().is_ok_and(Vec::is_empty) {
+            fallback = outgoing.fallback_keys.take();
+        }
+        let fallback_keys: Vec<&str> = fallback.iter().flatten().map(String::as_str).collect();
+        if fallback.is_some() {
+            input.routing_keys = &fallback_keys;
+            queues = self.catalog.route(vhost, &exchange, &input);
+        }
+
+        let mut closes_cycle = false;
+        let targets = queues.map(|queues| {
+            let mut groups = Vec::new();
+            for target in queues.iter().filter(|target| !self.has_message(target)) {
+                if self.would_close_cycle(&outgoing, target) {
+                    closes_cycle = true;
+                } else {
+                    groups.push(target.group);
+                }
+            }
+            groups
+        });
+
+        let steps = outgoing.steps().saturating_add(input.work.steps());
+        let delay_ms = input.delay_ms();
+        if let Some(keys) = fallback {
+            outgoing.routing_keys = keys;
+        }
+        // A delayed message keeps the exchange that it was published to.
+        let shown_exchange = if self.has_died {
+            exchange.as_bytes()
+        } else {
+            published_to
+        };
+        Some(Routed {
+            origin: self.origin,
+            message: outgoing.to_publish(shown_exchange, self.payload),
+            targets: self.require_target(targets, closes_cycle),
+            closes_cycle,
+            is_at_least_once: self.is_at_least_once,
+            ttl_ms: outgoing.ttl_ms,
+            delay_ms,
+            broadcast: None,
+            steps,
         })
+    }
+
+    /// Whether `target` is the protocol's store that the message is leaving.
+    fn is_source_store(&self, target: &Queue) -> bool {
+        target.purpose == Purpose::Store && target.group == self.queue.group
+    }
+
+    /// Whether `target` needs no copy: a store has given what it sends on to its own subscribers
+    /// already.
+    fn has_message(&self, target: &Queue) -> bool {
+        !self.has_died && self.is_source_store(target)
+    }
+
+    /// Whether the message would go round for ever if it were sent to `target`.
+    fn would_close_cycle(&self, outgoing: &OutgoingMessage<'_>, target: &Queue) -> bool {
+        if self.is_source_store(target) {
+            outgoing.has_died_before()
+        } else {
+            self.has_died && outgoing.is_cycle(&target.name)
+        }
+    }
+
+    /// Returns the targets if routing has found any, and otherwise what becomes of the dead letter.
+    fn require_target(
+        &self,
+        targets: Result<Vec<GroupId>, Unroutable>,
+        closes_cycle: bool,
+    ) -> Result<Vec<GroupId>, Unrouted> {
+        match targets {
+            Ok(targets) if !targets.is_empty() => Ok(targets),
+            Ok(_) if closes_cycle => Err(Unrouted::Leaves(Exit::Cycle)),
+            Ok(_) | Err(Unroutable::NoExchange) => {
+                if self.has_died && self.is_at_least_once {
+                    Err(Unrouted::AwaitsBindings)
+                } else {
+                    Err(Unrouted::Leaves(Exit::NoRoute))
+                }
+            }
+            Err(Unroutable::TooMuchWork) => Err(Unrouted::AwaitsBindings),
+            Err(Unroutable::ExchangeFailed) => Err(Unrouted::AwaitsExchange),
+        }
+    }
+}
+
+/// Whether routing through the exchange `name` may need the message's headers. They cost more to
+/// build than everything else, so they are left out if possible.
+fn may_read_headers(catalog: &Catalog, vhost: &str, name: &str) -> bool {
+    // The default exchange routes by the key alone.
+    if name.is_empty() {
+        return false;
+    }
+    let Some(exchange) = catalog.exchange(vhost, name) else {
+        return true;
+    };
+    exchange.uses_more_than_the_key()
+        || exchange.alternate.is_some()
+        || catalog.exchange_bindings_from(vhost, name).next().is_some()
 }
 
 /// A number for exchanges that choose a target at random. It depends only on the dead letter, so

@@ -12,9 +12,9 @@ use warren_machines::queue::QueueMachine;
 use warren_model::types::{Properties, Table, Value};
 use warren_proto::record::{Events, Publish, put_short_string, system};
 
-use super::lanes::PATIENCE_MS;
+use super::lanes::ANSWER_TIMEOUT_MS;
 use super::*;
-use crate::queue::declared;
+use crate::queue::declared_config;
 
 const TARGETS: usize = 6;
 const WINDOW: usize = Bounds::DEFAULT.window as usize;
@@ -178,7 +178,7 @@ impl World {
                 view.queue("/", &format!("t{number}"))
                     .expect("it is declared")
             })
-            .map(|target| (target.group, QueueMachine::new(declared(&target))))
+            .map(|target| (target.group, QueueMachine::new(declared_config(&target))))
             .collect();
         let mut bcc = Vec::new();
         for number in 1..keys {
@@ -201,7 +201,7 @@ impl World {
             });
         }
         let entry = batch.finish();
-        let mut machine = QueueMachine::new(declared(&queue));
+        let mut machine = QueueMachine::new(declared_config(&queue));
         machine.apply(&meta(1, 1), &entry, &mut Vec::new());
         machine.apply(&meta(2, 10), &system(&Command::Tick), &mut Vec::new());
         assert_eq!(machine.base().dead_letters_len(), count as u64);
@@ -441,7 +441,7 @@ fn targets_that_do_not_answer_hold_up_no_other_target_and_lose_nothing() {
         let mut world = World::new(AT_MOST_ONCE, count, 4, body_len);
         let all = count as u64;
         world.down = 3;
-        world.run_for(2 * PATIENCE_MS);
+        world.run_for(2 * ANSWER_TIMEOUT_MS);
         assert_eq!(world.ready(), [0, 0, 0, all, 0, 0]);
         world.run_after(3_600_000);
         world.down = 0;
@@ -460,7 +460,7 @@ fn targets_that_do_not_answer_hold_up_no_other_target_and_lose_nothing() {
 fn a_target_that_takes_longer_than_the_first_patience_gets_everything() {
     let mut world = World::new(AT_MOST_ONCE, 2, 4, LARGE);
     for step in 1..=120 {
-        world.now_ms += PATIENCE_MS;
+        world.now_ms += ANSWER_TIMEOUT_MS;
         world.publisher.tick(world.now_ms);
         world.work();
         if step % 5 == 0 {

@@ -1,5 +1,5 @@
-//! Logs what a queue does with messages that its user may not expect. The queue's balance has the
-//! counts.
+//! Warns when a queue drops messages or cannot route its dead letters, which its user may not
+//! expect. The exact counts are in the queue's balance.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,26 @@ use warren_proto::record::Exit;
 /// The shortest time between two equal warnings of one queue.
 const INTERVAL_MS: u64 = 60_000;
 
-/// What one leader has logged.
+/// What a warning is about.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Topic {
+    /// Dead letters have no target, and are kept.
+    Stranded,
+    /// Messages are dropped for this reason.
+    Dropped(Exit),
+}
+
+/// The warnings that one leader has logged, so that it does not repeat them too often.
 #[derive(Default)]
 pub(super) struct Warnings {
-    /// When each reason was last logged. `None` stands for dead letters that are kept.
-    logged_ms: BTreeMap<Option<Exit>, u64>,
-    /// The count for [`Exit::DeliveryLimit`] when this leader last looked.
-    over_limit: Option<u64>,
+    /// When each topic was last logged.
+    logged_ms: BTreeMap<Topic, u64>,
+    /// The machine's count for [`Exit::DeliveryLimit`] when this leader last read it.
+    delivery_limit_drops: Option<u64>,
 }
 
 impl Warnings {
+    /// Warns if the machine has dropped messages for their delivery limit since the last call.
     #[inline]
     pub(super) fn watch_delivery_limit(
         &mut self,
@@ -27,17 +37,16 @@ impl Warnings {
         machine: &dyn MessageMachine,
         now_ms: u64,
     ) {
-        let count = machine.base().totals.gone[Exit::DeliveryLimit];
-        if self
-            .over_limit
-            .replace(count)
-            .is_some_and(|before| before < count)
-        {
-            self.gone(queue, Exit::DeliveryLimit, now_ms);
+        let drops = machine.base().totals.gone[Exit::DeliveryLimit];
+        let previous_drops = self.delivery_limit_drops.replace(drops);
+        if previous_drops.is_some_and(|previous| previous < drops) {
+            self.warn_if_dropped(queue, Exit::DeliveryLimit, now_ms);
         }
     }
 
-    pub(super) fn gone(&mut self, queue: &Queue, exit: Exit, now_ms: u64) {
+    /// Warns that messages have left the queue with the reason `exit`, if that means that they are
+    /// dropped unexpectedly.
+    pub(super) fn warn_if_dropped(&mut self, queue: &Queue, exit: Exit, now_ms: u64) {
         let why = match exit {
             Exit::DeliveryLimit => {
                 "they have exceeded the delivery limit, and there is no dead-letter exchange"
@@ -52,23 +61,31 @@ impl Warnings {
             Exit::Lost => "these dead letters cannot be read",
             _ => return,
         };
-        if self.is_due(Some(exit), now_ms) {
-            tracing::warn!(queue = %queue.resource(), reason = %exit.name(), "messages are dropped: {why}");
+        if self.was_logged_recently(Topic::Dropped(exit), now_ms) {
+            return;
         }
+        self.logged_ms.insert(Topic::Dropped(exit), now_ms);
+        tracing::warn!(
+            queue = %queue.resource(),
+            reason = %exit.name(),
+            "messages are dropped: {why}"
+        );
     }
 
-    pub(super) fn stranded(&mut self, queue: &Queue, now_ms: u64) {
-        if self.is_due(None, now_ms) {
-            tracing::warn!(queue = %queue.resource(), "dead letters cannot be routed to any queue, and wait for a binding");
+    /// Warns that the queue keeps dead letters because they have no target.
+    pub(super) fn warn_stranded(&mut self, queue: &Queue, now_ms: u64) {
+        if self.was_logged_recently(Topic::Stranded, now_ms) {
+            return;
         }
+        self.logged_ms.insert(Topic::Stranded, now_ms);
+        tracing::warn!(
+            queue = %queue.resource(),
+            "dead letters cannot be routed to any queue, and wait for a binding"
+        );
     }
 
-    fn is_due(&mut self, exit: Option<Exit>, now_ms: u64) -> bool {
-        let is_due = self
-            .logged_ms
-            .get(&exit)
-            .is_none_or(|at_ms| now_ms.abs_diff(*at_ms) >= INTERVAL_MS);
-        self.logged_ms.extend(is_due.then_some((exit, now_ms)));
-        is_due
+    fn was_logged_recently(&self, topic: Topic, now_ms: u64) -> bool {
+        let logged_ms = self.logged_ms.get(&topic);
+        logged_ms.is_some_and(|at_ms| now_ms.abs_diff(*at_ms) < INTERVAL_MS)
     }
 }

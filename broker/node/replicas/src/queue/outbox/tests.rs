@@ -151,7 +151,7 @@ fn deferred_messages_are_read_when_the_peer_link_has_room() {
         [1, 4],
         "only the first message and the basic.get are read"
     );
-    assert_eq!(outbox.stalled(), [2, 2]);
+    assert_eq!(outbox.stalled_nodes(), [2, 2]);
     outbox.send_deferred(payload);
     assert!(read.take().is_empty(), "the peer link is still full");
 
@@ -168,7 +168,7 @@ fn deferred_messages_are_read_when_the_peer_link_has_room() {
         [1, 3, 4, 0],
         "message 5 is no longer in the log"
     );
-    assert!(!outbox.can_send_deferred() && outbox.stalled().is_empty());
+    assert!(!outbox.can_send_deferred() && outbox.stalled_nodes().is_empty());
 
     // A peer link reset discards what was waiting for the peer link.
     link.full.store(true, Ordering::Relaxed);

@@ -11,73 +11,91 @@ use warren_model::message::bundle::{self, Entry};
 use warren_model::message::format::is_bundle;
 use warren_proto::record::{ChunkHead, MessageTimes, Stored};
 
-use super::{Cursor, DecodedEntry, Filter, MESSAGE_COST, Mode, Reader, Readers};
+use super::{Cursor, DecodedEntry, MESSAGE_COST, Mode, Reader, Readers};
 
-/// Clients take a chunk's time for that of all its messages, so none of them is newer by more than
-/// this.
+/// The most that the times of a chunk's messages may differ from the chunk's time. Clients take the
+/// latter for the time of all its messages.
 const TIME_SPREAD_MS: u64 = 100;
 /// The most entries of a reader's first chunk. Each further chunk may have twice as many, as
-/// RabbitMQ's do under load. So a client that gives little credit gets few messages at first. The
-/// last bundle is not cut: it is "the last chunk".
+/// RabbitMQ's do under load. So a client that gives little credit gets few messages at first.
 const FIRST_ENTRIES_MAX: u16 = 64;
-/// Copying this many bytes into a chunk counts as reading one.
+/// After this many doublings, [`FIRST_ENTRIES_MAX`] has reached the limit of its type.
+const DOUBLINGS_MAX: u64 = 10;
+/// Copying this many bytes into a chunk costs as much of the read budget as reading one byte.
 const COPIES_PER_READ: usize = 8;
 
 /// A chunk that is being filled.
 #[derive(Default)]
 pub(super) struct Chunk {
     head: ChunkHead,
-    /// The reader's position when the chunk was begun.
-    wanted: u64,
+    /// The first offset that the reader wants. The chunk's first entry may begin before it.
+    first_wanted: u64,
     /// Empty, or else room for the head and then the entries.
     payload: BytesMut,
 }
 
 impl Chunk {
-    /// Whether an entry with this offset and time can be added.
+    fn is_empty(&self) -> bool {
+        self.payload.is_empty()
+    }
+
+    /// Starts an empty chunk, with room for `capacity` bytes of entries.
+    fn begin(&mut self, head: ChunkHead, first_wanted: u64, capacity: usize) {
+        self.head = head;
+        self.first_wanted = first_wanted;
+        self.payload.reserve(ChunkHead::LEN + capacity);
+        self.payload.resize(ChunkHead::LEN, 0);
+    }
+
+    /// Whether an entry with this offset and time can be added to a chunk that is not empty.
     #[inline]
-    fn takes(&self, entry: &Entry<'_>, offset: u64, time_ms: u64, reader: &Reader) -> bool {
-        let doublings = if self.head.first < self.head.last {
-            reader.next.saturating_sub(1)
+    fn has_room_for(&self, entry: &Entry<'_>, offset: u64, time_ms: u64, reader: &Reader) -> bool {
+        // The stream's last bundle is not cut, because clients ask for it as "the last chunk".
+        let is_last_bundle = self.head.first >= self.head.last;
+        let doublings = if is_last_bundle {
+            DOUBLINGS_MAX
         } else {
-            u64::MAX
+            reader.next_delivery.saturating_sub(1).min(DOUBLINGS_MAX)
         };
+        let entries_max = FIRST_ENTRIES_MAX.saturating_mul(1 << doublings);
+        let bytes = self.payload.len() - ChunkHead::LEN + entry.encoded.len();
+
         offset == self.head.end()
-            && self.head.entries < FIRST_ENTRIES_MAX.saturating_mul(1 << doublings.min(10))
-            && self.payload.len() - ChunkHead::LEN + entry.encoded.len() <= reader.chunk_bytes
+            && self.head.entries < entries_max
+            && bytes <= reader.chunk_bytes
             && time_ms.abs_diff(self.head.time_ms) <= TIME_SPREAD_MS
+    }
+
+    #[inline]
+    fn push(&mut self, entry: &Entry<'_>) {
+        self.payload.extend_from_slice(entry.encoded);
+        self.head.entries += 1;
+        self.head.messages += entry.messages;
     }
 }
 
 impl Readers {
-    /// Adds the messages of a log entry from the reader's position on, and sends each chunk that is
-    /// full. Stops when the credit is used up. A filter skips bundles without a match, and single
-    /// messages if the whole entry has none: a chunk for each would be slow. `last` is for
+    /// Adds the messages of a log entry to `chunk`, from the reader's position on, and sends each
+    /// chunk that is full. Stops when the reader's credit is used up. `last_publish` becomes
     /// [`ChunkHead::last`].
     pub(super) fn fill_chunks(
         &mut self,
         reader: &mut Reader,
-        (decoded, cursor): (&DecodedEntry, Cursor),
-        (chunk, last): (&mut Chunk, u64),
+        decoded: &DecodedEntry,
+        cursor: Cursor,
+        chunk: &mut Chunk,
+        last_publish: u64,
         deliver: &mut impl FnMut(Effect, Bytes),
     ) {
-        let mut spans = decoded.spans_from(reader.position - cursor.first);
-        if let Some(filter) = &reader.filter {
-            self.read += decoded.payload.len() / COPIES_PER_READ + spans.len() * MESSAGE_COST;
-            if !spans.iter().any(|span| filter.has_value_in(span, decoded)) {
-                spans = &[];
-            }
-        }
+        let spans = self.spans_for_chunks(reader, decoded, cursor);
         let times = MessageTimes::of(&decoded.payload, decoded.time_ms);
         let mut converted = BytesMut::new();
         for span in spans.iter().filter(|span| span.len > 0) {
             let payload = span.payload(&decoded.payload);
             let time_ms = times.at(span.start);
             let stored = if is_bundle(&payload) {
-                if reader
-                    .filter
-                    .as_ref()
-                    .is_some_and(|filter| !filter.has_value_in(span, decoded))
+                if let Some(filter) = &reader.filter
+                    && !filter.has_value_in(span, decoded)
                 {
                     continue;
                 }
@@ -90,75 +108,75 @@ impl Readers {
                     ..Stored::default()
                 }
             };
-            self.read += MESSAGE_COST + payload.len() / COPIES_PER_READ;
-            let mut next = cursor.first + span.before;
-            let end = cursor.first + span.after();
+            self.read_bytes += MESSAGE_COST + payload.len() / COPIES_PER_READ;
+
+            let mut next_offset = cursor.first + span.before;
+            let span_end = cursor.first + span.after();
             for entry in bundle::entries(&stored) {
-                let offset = next;
-                next += u64::from(entry.messages);
-                if next <= reader.position || next > end {
+                let offset = next_offset;
+                next_offset += u64::from(entry.messages);
+                if next_offset <= reader.position || next_offset > span_end {
                     continue;
                 }
-                if !chunk.payload.is_empty() && !chunk.takes(&entry, offset, time_ms, reader) {
+
+                if !chunk.is_empty() && !chunk.has_room_for(&entry, offset, time_ms, reader) {
                     self.send_chunk(reader, chunk, deliver);
                     if !reader.has_credit() {
                         return;
                     }
                 }
-                if chunk.payload.is_empty() {
-                    chunk.head = ChunkHead {
+                if chunk.is_empty() {
+                    let head = ChunkHead {
                         first: offset,
                         time_ms,
-                        last,
+                        last: last_publish,
                         ..ChunkHead::default()
                     };
-                    chunk.wanted = reader.position.max(offset);
-                    chunk
-                        .payload
-                        .reserve(ChunkHead::LEN + decoded.payload.len().min(reader.chunk_bytes));
-                    chunk.payload.resize(ChunkHead::LEN, 0);
+                    let capacity = decoded.payload.len().min(reader.chunk_bytes);
+                    chunk.begin(head, reader.position.max(offset), capacity);
                 }
-                chunk.payload.extend_from_slice(entry.encoded);
-                (chunk.head.entries, chunk.head.messages) =
-                    (chunk.head.entries + 1, chunk.head.messages + entry.messages);
-                reader.position = next;
+                chunk.push(&entry);
+                reader.position = next_offset;
             }
         }
         reader.position = reader.position.max(cursor.end);
     }
 
-    /// Sends the chunk, unless it is empty.
+    /// The spans of a log entry from the reader's position on, or none if its filter matches none
+    /// of them. Single messages are only skipped by whole entries, because a chunk for each
+    /// matching message would be slow.
+    fn spans_for_chunks<'a>(
+        &mut self,
+        reader: &Reader,
+        decoded: &'a DecodedEntry,
+        cursor: Cursor,
+    ) -> &'a [Span] {
+        let spans = decoded.spans_from(reader.position - cursor.first);
+        let Some(filter) = &reader.filter else {
+            return spans;
+        };
+        self.read_bytes += decoded.payload.len() / COPIES_PER_READ + spans.len() * MESSAGE_COST;
+        let has_match = spans.iter().any(|span| filter.has_value_in(span, decoded));
+        if has_match { spans } else { &[] }
+    }
+
+    /// Sends the chunk, unless it is empty, and leaves an empty one in its place.
     pub(super) fn send_chunk(
         &mut self,
         reader: &mut Reader,
         chunk: &mut Chunk,
         deliver: &mut impl FnMut(Effect, Bytes),
     ) {
-        let Chunk {
-            head,
-            wanted,
-            mut payload,
-        } = std::mem::take(chunk);
-        if !payload.is_empty() {
-            head.write(&mut payload);
-            self.delivered += u64::from(head.messages) * u64::from(reader.mode == Mode::Leader);
-            deliver(
-                reader.delivery(wanted..head.end(), payload.len()),
-                payload.freeze(),
-            );
+        let mut chunk = std::mem::take(chunk);
+        if chunk.is_empty() {
+            return;
         }
-    }
-}
-
-impl Filter {
-    /// Whether a message of the span has one of the filter's values.
-    fn has_value_in(&self, span: &Span, decoded: &DecodedEntry) -> bool {
-        let payload = span.payload(&decoded.payload);
-        match Stored::decode(&payload) {
-            Ok(stored) if is_bundle(&payload) => {
-                bundle::entries(&stored).any(|entry| self.has_value(entry.filter_value))
-            }
-            stored => stored.is_ok() && self.has_value_of(&payload),
+        chunk.head.write(&mut chunk.payload);
+        if reader.mode == Mode::Leader {
+            self.delivered += u64::from(chunk.head.messages);
         }
+        let offsets = chunk.first_wanted..chunk.head.end();
+        let effect = reader.record_delivery(offsets, chunk.payload.len());
+        deliver(effect, chunk.payload.freeze());
     }
 }

@@ -1,9 +1,9 @@
 //! Reading on the replica of the session's own node, which need not lead.
 //!
-//! A replica has applied only committed entries, so it delivers what the leader would, up to where
-//! it is. A follower learns of commits late, so a reader that has caught up with it goes on at the
-//! leader. So does one whose next entry cannot be read here. The session also goes there by itself
-//! if nothing comes, so this state may be lost at any time.
+//! A replica has applied only committed entries, so it delivers what the leader would, as far as it
+//! has come. A follower learns of commits late, so a reader that has caught up with it moves to the
+//! leader. A reader whose next entry cannot be read here moves too. The session also goes to the
+//! leader by itself if nothing comes, so this state may be lost at any time.
 
 use std::collections::BTreeMap;
 
@@ -12,112 +12,116 @@ use warren_machines::base::Effect;
 use warren_proto::queue::reply::Kind as ReplyKind;
 use warren_proto::queue::{LocalReadEnded, Resync, ResyncConsumer};
 
-use super::{Key, Reader, Readers, StreamLog, unsolicited_reply};
+use super::{Reader, ReaderId, Readers, StreamLog, unsolicited_reply};
 
 /// A reader with a smaller backlog, in messages, begins at the leader.
 const BACKLOG_MIN: u64 = 8;
-/// How long a request waits until this replica has applied its consumer's start. By then the
+/// How long a request waits for this replica to apply its consumer's start. After that time the
 /// session has given up.
 pub(super) const WAIT_MS: u64 = 2_000;
 
-/// Whether a replica serves a reader as the leader, or as the replica of the reader's node.
+/// In which role a replica serves a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
+    /// The replica serves the reader as the stream's leader.
     Leader,
+    /// The replica serves the reader because it is on the reader's node.
     Local,
-    /// The session was told to go to the leader. Credit that it has sent before must not begin the
-    /// read again.
+    /// The session was told to go to the leader. The reader is kept so that credit which is still
+    /// on its way does not start the local read again.
     Ended,
 }
 
-/// Each consumer's latest request that has not been applied.
+/// Each consumer's latest request to read locally that has not been applied yet.
 #[derive(Default)]
-pub(super) struct Waiting(BTreeMap<Key, Request>);
+pub(super) struct LocalRequests {
+    requests: BTreeMap<ReaderId, LocalRequest>,
+}
 
 /// One consumer's part of a [`Resync`].
-struct Request {
-    asked: ResyncConsumer,
+struct LocalRequest {
+    consumer: ResyncConsumer,
+    /// The number of the session's request.
     number: u64,
     expires_ms: u64,
 }
 
-impl Waiting {
-    pub(super) fn add(&mut self, request: &Resync, now_ms: u64) {
-        for asked in &request.local {
-            let key = (request.session(), asked.consumer);
-            let credit_only = asked.credit_only
-                && self
-                    .0
-                    .get(&key)
-                    .is_none_or(|earlier| earlier.asked.credit_only);
-            let asked = ResyncConsumer {
-                credit_only,
-                ..*asked
+impl LocalRequests {
+    /// Keeps the local parts of a session's request, in place of earlier ones for the same
+    /// consumers.
+    pub(super) fn add(&mut self, resync: &Resync, now_ms: u64) {
+        for mut consumer in resync.local.iter().copied() {
+            let id = ReaderId {
+                session: resync.session(),
+                consumer: consumer.consumer,
             };
-            self.0.insert(
-                key,
-                Request {
-                    asked,
-                    number: request.number,
-                    expires_ms: now_ms + WAIT_MS,
-                },
-            );
+            // If the replaced request was to set the reader's position, this one has to do that.
+            if let Some(replaced) = self.requests.get(&id)
+                && !replaced.consumer.credit_only
+            {
+                consumer.credit_only = false;
+            }
+            let request = LocalRequest {
+                consumer,
+                number: resync.number,
+                expires_ms: now_ms + WAIT_MS,
+            };
+            self.requests.insert(id, request);
         }
     }
 }
 
 impl Readers {
-    /// Applies the waiting requests whose consumers this replica knows, and refuses new readers
-    /// without a backlog here.
-    pub(super) fn admit_local(
+    /// Applies the waiting requests whose consumers this replica knows, and sends new readers
+    /// without a backlog here to the leader. The other requests go on waiting until they expire.
+    pub(super) fn admit_local_readers(
         &mut self,
         log: &impl StreamLog,
         now_ms: u64,
         deliver: &mut impl FnMut(Effect, Bytes),
     ) {
-        let Some(mut waiting) = self.waiting.take() else {
+        let Some(mut waiting) = self.local_requests.take() else {
             return;
         };
-        waiting.0.retain(
-            |key,
-             Request {
-                 asked,
-                 number,
-                 expires_ms,
-             }| {
-                if !self.readers.contains_key(key)
-                    && asked.offset > log.stream().next().checked_sub(BACKLOG_MIN)
-                {
-                    deliver(ended(*key), Bytes::new());
-                    return false;
-                }
-                !self.grant((key.0, *number), asked, Mode::Local, log.machine())
-                    && now_ms < *expires_ms
-            },
-        );
-        self.waiting = Some(waiting);
-        self.forget_detached(log.machine());
+        let machine = log.machine();
+        // The last offset that leaves a large enough backlog. `None` if the stream is too short.
+        let last_start = log.stream().next().checked_sub(BACKLOG_MIN);
+
+        waiting.requests.retain(|id, request| {
+            let is_new = !self.readers.contains_key(id);
+            if is_new && request.consumer.offset > last_start {
+                deliver(local_read_ended(*id), Bytes::new());
+                return false;
+            }
+            let consumer = &request.consumer;
+            let is_applied =
+                self.apply_request(id.session, request.number, consumer, Mode::Local, machine);
+            !is_applied && now_ms < request.expires_ms
+        });
+        self.local_requests = Some(waiting);
+        self.forget_detached(machine);
     }
 }
 
 impl Reader {
     /// Sends the session to the leader, if it reads locally.
     pub(super) fn end_local_read(&mut self, deliver: &mut impl FnMut(Effect, Bytes)) {
-        if self.mode == Mode::Local {
-            tracing::debug!(
-                consumer = self.key.1,
-                offset = self.position,
-                "a local reader goes on at the leader"
-            );
-            self.mode = Mode::Ended;
-            deliver(ended(self.key), Bytes::new());
+        if self.mode != Mode::Local {
+            return;
         }
+        tracing::debug!(
+            consumer = self.id.consumer,
+            offset = self.position,
+            "a local reader goes on at the leader"
+        );
+        self.mode = Mode::Ended;
+        deliver(local_read_ended(self.id), Bytes::new());
     }
 }
 
-fn ended((session, consumer): Key) -> Effect {
-    unsolicited_reply(
-        session,
-        ReplyKind::LocalReadEnded(LocalReadEnded { consumer }),
-    )
+/// The message that tells a reader's session to go on at the leader.
+fn local_read_ended(id: ReaderId) -> Effect {
+    let consumer = id.consumer;
+    let kind = ReplyKind::LocalReadEnded(LocalReadEnded { consumer });
+    unsolicited_reply(id.session, kind)
 }

@@ -688,16 +688,16 @@ fn many_readers_at_different_positions_share_one_limit() {
             &world.log.machine,
         );
         work(&mut world, 1_000, &mut served);
-        assert!(world.readers.read <= BYTES_PER_MS + cost + READER_BYTES);
+        assert!(world.readers.read_bytes <= BYTES_PER_MS + cost + READER_BYTES);
     }
     assert!(
         (1..READERS / 2).contains(&(served.len() as u64)),
         "{served:?}"
     );
-    assert!(world.readers.lines[PLAIN].continues);
+    assert!(world.readers.lines[PLAIN_LINE].needs_turn);
     // As time passes, all readers get their turn.
     let mut now_ms = 1_000;
-    while world.readers.lines[PLAIN].continues {
+    while world.readers.lines[PLAIN_LINE].needs_turn {
         now_ms += 1;
         work(&mut world, now_ms, &mut served);
         assert!(now_ms < 2_000);
@@ -705,7 +705,7 @@ fn many_readers_at_different_positions_share_one_limit() {
     assert_eq!(served.len() as u64, READERS);
     assert!(served.values().all(|count| *count == 1));
     assert!(
-        world.readers.lines[PLAIN].candidates.is_empty(),
+        world.readers.lines[PLAIN_LINE].candidates.is_empty(),
         "no reader has credit"
     );
 }
@@ -812,7 +812,7 @@ fn a_missing_entry_ends_the_reader() {
     world.work(false);
     world.arrive();
     assert_eq!(world.got, (0..7).collect::<Vec<_>>());
-    assert!(world.readers.readers.is_empty() && !world.readers.lines[PLAIN].continues);
+    assert!(world.readers.readers.is_empty() && !world.readers.lines[PLAIN_LINE].needs_turn);
 }
 
 /// A new leader does not read messages again that the filter has skipped before.
@@ -929,7 +929,7 @@ fn delivered(log: &mut Log, readers: &mut Readers) -> Vec<u64> {
 fn first_turn(log: &mut Log, sql: &str, filter: &[&str]) -> Vec<u64> {
     let mut readers = Readers::default();
     attach(log, &mut readers, sql, filter);
-    readers.begin_turn();
+    readers.begin_slow_turn();
     delivered(log, &mut readers)
 }
 
@@ -958,11 +958,11 @@ fn expressions_run_only_in_their_turns_and_end_with_their_session() {
     let costly = attach(log, readers, &format!("{}1 > 0", "1 + ".repeat(90)), &[]);
     assert!(
         delivered(log, readers).is_empty()
-            && readers.awaits_turn()
-            && !readers.lines[PLAIN].continues
+            && readers.awaits_slow_turn()
+            && !readers.lines[PLAIN_LINE].needs_turn
     );
-    readers.begin_turn();
-    assert!(!delivered(log, readers).is_empty() && readers.awaits_turn());
+    readers.begin_slow_turn();
+    assert!(!delivered(log, readers).is_empty() && readers.awaits_slow_turn());
     attach(log, readers, "", &[]);
     assert_eq!(
         delivered(log, readers),
@@ -970,8 +970,8 @@ fn expressions_run_only_in_their_turns_and_end_with_their_session() {
         "another reader does not pay for the filter"
     );
     log.apply(system(&Command::SessionDown(costly)));
-    readers.begin_turn();
-    assert!(delivered(log, readers).is_empty() && !readers.awaits_turn());
+    readers.begin_slow_turn();
+    assert!(delivered(log, readers).is_empty() && !readers.awaits_slow_turn());
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! The queue's part in the repair of its log: see `cluster/src/group/repair.rs`.
+//! The queue's part in the repair of a damaged log. The group fetches intact copies from its peers
+//! (`cluster/src/group/repair.rs`), and the leader removes the messages that no replica has.
 
 use std::ops::Range;
 
@@ -6,7 +7,7 @@ use warren_cluster::group::{Error, Event, Role};
 use warren_directory::metrics::METRICS;
 use warren_proto::record::{Command, NumberRange, system};
 
-use super::{Log, QueueReplica};
+use super::{LogReader, QueueReplica};
 
 impl QueueReplica {
     /// Begins a repair if `result` is a failed read that the group can repair. The replica drops
@@ -26,100 +27,130 @@ impl QueueReplica {
         result
     }
 
-    /// Tells a repair which nodes it must have asked before it gives anything up.
-    pub(super) fn name_holders(&mut self) {
-        let catalog = self.metadata.view().catalog();
-        if let Some(queue) = catalog
-            .queue_by_group(self.group())
-            .filter(|_| self.directory.is_up_to_date())
-        {
-            let holders = queue
-                .replicas()
-                .iter()
-                .copied()
-                .filter(|node| !catalog.is_gone(*node));
-            self.shell.core_mut().set_holders(holders.collect());
+    /// Tells the group's repair which nodes may hold copies of the log. It must have asked them all
+    /// before it gives an entry up.
+    pub(super) fn set_repair_holders(&mut self) {
+        if !self.directory.is_up_to_date() {
+            return;
         }
+        let catalog = self.metadata.view().catalog();
+        let Some(queue) = catalog.queue_by_group(self.group()) else {
+            return;
+        };
+        let replicas = queue.replicas().iter().copied();
+        let holders = replicas.filter(|node| !catalog.is_gone(*node)).collect();
+        self.shell.core_mut().set_holders(holders);
     }
 
-    /// Makes the machine forget the entries that no replica has. A new leader calls this.
+    /// Proposes that the machine removes the messages of which no replica has an intact copy. A new
+    /// leader calls this.
     pub(super) fn propose_losses(&mut self) -> Result<(), Error> {
         let machine = self.shell.core().machine();
-        let is_new = |index: &u64| !machine.is_lost(*index);
-        let mut lost: Vec<u64> = self.shell.core().lost_entries().filter(is_new).collect();
-        lost.extend(machine.base().salvage_since);
-        lost.sort_unstable();
-        let losses = machine.base().losses;
+        let losses_before = machine.base().losses;
         let salvage_since = machine.base().salvage_since;
-        let mut log = Log::of(&mut self.shell);
-        let holes = |index: &u64| {
-            Some((*index, log.entry_with_holes(*index)?.holes))
-                .filter(|(_, holes)| !holes.is_empty())
-        };
-        self.partial_entries = lost.iter().filter_map(holes).collect();
-        log.end()?;
-        lost.retain(|index| !self.partial_entries.contains_key(index));
-        let machine = self.shell.core().machine();
-        self.losses_before = (!lost.is_empty()).then_some(losses);
-        let is_new = |(entry, holes): &(&u64, &Vec<_>)| {
-            salvage_since == Some(**entry) || machine.has_messages_in(**entry, holes)
-        };
-        let partial = Vec::from_iter(
-            self.partial_entries
-                .iter()
-                .filter(is_new)
-                .map(|(entry, holes)| (*entry, holes.clone())),
-        );
-        if lost.len() + partial.len() > 0 {
-            self.with_driver(|driver, replica| driver.count_losses(replica, &lost, &partial))?;
+        let is_new = |index: &u64| !machine.is_lost(*index);
+        let mut lost: Vec<u64> = self.core().lost_entries().filter(is_new).collect();
+        if let Some(index) = salvage_since {
+            lost.push(index);
         }
-        for (entry, holes) in partial {
-            self.losses_before = Some(losses);
-            METRICS.lost_entries.inc();
-            tracing::error!(
-                queue = %self.queue.resource(),
-                entry,
-                bytes = holes.iter().map(Range::len).sum::<usize>(),
-                redelivers_settled = salvage_since.is_some(),
-                "the messages in a part of this log entry are lost: no replica has an intact copy"
-            );
-            let holes = holes.iter().map(|hole| NumberRange {
-                first: hole.start as u64,
-                len: hole.len() as u32,
-            });
-            self.pending
-                .push(system(&Command::PartsLost(entry, holes.collect())));
+        lost.sort_unstable();
+
+        // An entry that can still be read has only lost the messages in its holes.
+        self.find_partial_entries(&lost)?;
+        lost.retain(|index| !self.partial_entries.contains_key(index));
+        let mut partly_lost = Vec::new();
+        for (&index, holes) in &self.partial_entries {
+            if salvage_since == Some(index) || self.machine().has_messages_in(index, holes) {
+                partly_lost.push((index, holes.clone()));
+            }
+        }
+
+        self.losses_before = (!lost.is_empty()).then_some(losses_before);
+        if lost.is_empty() && partly_lost.is_empty() {
+            return Ok(());
+        }
+        self.with_driver(|driver, replica| driver.count_losses(replica, &lost, &partly_lost))?;
+        self.losses_before = Some(losses_before);
+
+        let redelivers_settled = salvage_since.is_some();
+        for (index, holes) in partly_lost {
+            self.propose_lost_parts(index, &holes, redelivers_settled);
         }
         if !lost.is_empty() {
-            let redelivers_settled = salvage_since.is_some();
-            METRICS.lost_entries.inc_by(lost.len() as u64);
-            let mut ranges = Vec::new();
-            lost.iter()
-                .for_each(|index| NumberRange::push(&mut ranges, *index));
-            tracing::error!(
-                queue = %self.queue.resource(),
-                entries = ?lost,
-                redelivers_settled,
-                "the messages in these log entries are lost: no replica has an intact copy"
-            );
-            self.pending.push(system(&Command::EntriesLost(ranges)));
+            self.propose_lost_entries(&lost, redelivers_settled);
         }
         Ok(())
     }
 
+    /// Sets `partial_entries` to those of the `damaged` entries that can be read with holes.
+    fn find_partial_entries(&mut self, damaged: &[u64]) -> Result<(), Error> {
+        self.partial_entries.clear();
+        let mut log = LogReader::new(&mut self.shell);
+        for &index in damaged {
+            if let Some((_, _, holes)) = log.entry_with_holes(index)
+                && !holes.is_empty()
+            {
+                self.partial_entries.insert(index, holes);
+            }
+        }
+        log.finish()
+    }
+
+    /// Logs and proposes that the messages in the `holes` of the entry at `index` are lost.
+    fn propose_lost_parts(&mut self, index: u64, holes: &[Range<usize>], redelivers_settled: bool) {
+        METRICS.lost_entries.inc();
+        tracing::error!(
+            queue = %self.queue.resource(),
+            entry = index,
+            bytes = holes.iter().map(Range::len).sum::<usize>(),
+            redelivers_settled,
+            "the messages in a part of this log entry are lost: no replica has an intact copy"
+        );
+        let ranges = holes.iter().map(|hole| NumberRange {
+            first: hole.start as u64,
+            len: hole.len() as u32,
+        });
+        self.pending
+            .push(system(&Command::PartsLost(index, ranges.collect())));
+    }
+
+    /// Logs and proposes that the entries at these indexes are lost entirely.
+    fn propose_lost_entries(&mut self, indexes: &[u64], redelivers_settled: bool) {
+        METRICS.lost_entries.inc_by(indexes.len() as u64);
+        tracing::error!(
+            queue = %self.queue.resource(),
+            entries = ?indexes,
+            redelivers_settled,
+            "the messages in these log entries are lost: no replica has an intact copy"
+        );
+        let mut ranges = Vec::new();
+        for &index in indexes {
+            NumberRange::push(&mut ranges, index);
+        }
+        self.pending.push(system(&Command::EntriesLost(ranges)));
+    }
+
     /// Tells the operator and the machine if the queue's only replica has gone on with a store that
-    /// may have forgotten.
+    /// may have lost entries.
     pub(super) fn report_truncation(&mut self) {
         if !self.may_be_truncated || !self.directory.is_up_to_date() {
             return;
         }
-        self.may_be_truncated = self.is_only_replica();
-        if self.may_be_truncated && self.role == Role::Leader {
+        if !self.is_only_replica() {
             self.may_be_truncated = false;
-            tracing::error!(queue = %self.queue.resource(), "the queue may have lost messages: its only store was old or damaged");
-            METRICS.truncated_queues.inc();
-            self.pending.push(system(&Command::EntriesLost(Vec::new())));
+            return;
         }
+        if self.role != Role::Leader {
+            return;
+        }
+
+        self.may_be_truncated = false;
+        tracing::error!(
+            queue = %self.queue.resource(),
+            "the queue may have lost messages: its only store was old or damaged"
+        );
+        METRICS.truncated_queues.inc();
+        self.pending.push(system(&Command::EntriesLost(Vec::new())));
     }
 
     /// Whether the machine has yet to remove messages that are lost. Until then a driver must not
@@ -128,24 +159,29 @@ impl QueueReplica {
         self.losses_before.is_some()
     }
 
-    /// Counts the lost messages once the machine has removed them.
-    pub(super) fn note_losses(&mut self) {
-        let Some(before) = self.losses_before else {
+    /// Logs and counts the lost messages, once the machine has removed them all.
+    pub(super) fn count_lost_messages(&mut self) {
+        let Some(losses_before) = self.losses_before else {
             return;
         };
         let core = self.shell.core();
-        let machine = self.shell.core().machine();
-        let is_known = |index| match self.partial_entries.get(&index) {
+        let machine = core.machine();
+        let is_removed = |index| match self.partial_entries.get(&index) {
             Some(holes) => !machine.has_messages_in(index, holes),
             None => machine.is_lost(index),
         };
-        if machine.base().salvage_since.is_some() || !core.lost_entries().all(is_known) {
+        if machine.base().salvage_since.is_some() || !core.lost_entries().all(is_removed) {
             return;
         }
+
         self.losses_before = None;
-        let messages = machine.base().losses.messages - before.messages;
+        let messages = machine.base().losses.messages - losses_before.messages;
         if messages > 0 {
-            tracing::error!(queue = %self.queue.resource(), messages, "the queue goes on without its lost messages");
+            tracing::error!(
+                queue = %self.queue.resource(),
+                messages,
+                "the queue goes on without its lost messages"
+            );
             METRICS.lost_messages.inc_by(messages);
         }
     }

@@ -1,20 +1,23 @@
 //! Describes a replica for operators, and reports its statistics.
 
+use warren_cluster::NodeId;
 use warren_cluster::group::{Error, Role};
 use warren_directory::directory::{Details, Replica};
 use warren_directory::statistics::QueueReport;
+use warren_machines::queue::Preview;
 use warren_model::message::timestamp;
 
 use super::super::dead_letters::MessageSource as _;
 use super::super::readers::StreamLog as _;
-use super::super::report::{contents, describe, report};
-use super::{Log, QueueReplica};
+use super::super::report::{describe, lengths, report};
+use super::{LogReader, QueueReplica};
 
-/// A replica that reaches a majority reports only after this long without a leader, so that an
-/// election costs no report.
+/// How long an election is expected to take at most. A replica that reaches a majority reports its
+/// own counts only after this long without a leader, so that an election costs no report.
 const ELECTION_MS: u64 = 1_000;
 
 impl QueueReplica {
+    /// Describes the replica for operators. With `in_detail`, it reads the head message.
     pub(super) fn describe(&mut self, in_detail: bool, now_ms: u64) -> Result<Replica, Error> {
         let details = if in_detail {
             Some(self.details(now_ms)?)
@@ -41,44 +44,43 @@ impl QueueReplica {
         })
     }
 
-    /// Whether this replica is likely to have a leader soon, and has none.
+    /// Whether the group has no leader, and this replica expects the election to end soon.
     pub(super) fn is_electing(&self, now_ms: u64) -> bool {
-        let core = self.shell.core();
-        self.role != Role::Leader
-            && core.leader().is_none_or(|leader| leader == self.io.node)
-            && core.reaches_majority()
-            && core.is_active()
-            && self
-                .leaderless_since_ms
-                .is_some_and(|since_ms| now_ms < since_ms + ELECTION_MS)
+        let core = self.core();
+        let follows_peer = core.leader().is_some_and(|leader| leader != self.io.node);
+        if self.role == Role::Leader || follows_peer {
+            return false;
+        }
+        let has_just_begun = self
+            .leaderless_since_ms
+            .is_some_and(|since_ms| now_ms < since_ms + ELECTION_MS);
+        has_just_begun && core.reaches_majority() && core.is_active()
     }
 
-    /// Takes the timestamp that the last report has lacked, because its entry may leave the cache
-    /// before the next one.
+    /// Reads the timestamp of the head message that had to be fetched for the last report. Its
+    /// entry may leave the cache again before the next report.
     pub(super) fn read_awaited_head(&mut self) {
-        if let Some(cache) = self
-            .head_timestamp
-            .as_mut()
-            .filter(|cache| cache.awaited.is_some())
+        if let Some(cache) = &mut self.head_timestamp
+            && let Some(head) = cache.awaited
         {
-            cache.refresh(cache.awaited, |at| Log::of(&mut self.shell).poll(at));
+            cache.refresh(Some(head), |at| LogReader::new(&mut self.shell).poll(at));
         }
     }
 
-    /// Reports the statistics to the node, if the last report was long enough ago.
-    pub(super) fn report(&mut self, now_ms: u64) {
-        let mut has_read = false;
+    /// Reports the leader's statistics to the node, if the last report was long enough ago.
+    pub(super) fn report_statistics(&mut self, now_ms: u64) {
+        let mut has_read_log = false;
         self.reporter.note(&self.queue, now_ms, || {
-            let head = self.shell.core().machine().approximate_head();
-            let read = |at| {
-                has_read = true;
-                // A read error is ignored: statistics must not stop the queue.
-                Log::of(&mut self.shell).poll(at)
-            };
-            let head_timestamp = self
-                .head_timestamp
-                .as_mut()
-                .and_then(|cache| cache.refresh(head, read));
+            let mut head_timestamp = None;
+            if let Some(cache) = &mut self.head_timestamp {
+                let head = self.shell.core().machine().approximate_head();
+                head_timestamp = cache.refresh(head, |at| {
+                    has_read_log = true;
+                    // A read error is ignored: statistics must not stop the queue.
+                    LogReader::new(&mut self.shell).poll(at)
+                });
+            }
+
             let core = self.shell.core();
             let mut replica = QueueReport {
                 utilisation: self.utilisation.share(now_ms),
@@ -89,83 +91,100 @@ impl QueueReplica {
                 ..QueueReport::default()
             };
             replica.messages.deliver = self.outbox.stream_deliveries;
-            replica.gauges.memory = (size_of::<Self>()
-                + self.preview.as_ref().map_or(0, |preview| preview.memory()))
-                as u64
-                + core.cache().bytes;
+            replica.gauges.memory = replica_memory(self.preview.as_deref()) + core.cache().bytes;
             replica.disk.reads = core.cache().reads;
             report(&**core.machine(), replica)
         });
+
         // Reading the first message for its timestamp may have put its log entry into the cache.
         // The cache is emptied when a replica becomes idle, so one that is idle already must empty
         // it again here.
-        if has_read && !self.needs_ticks() {
+        if has_read_log && !self.needs_ticks() {
             self.release_memory();
         }
     }
 
-    /// Offers this replica's counts to the node while the queue has no leader. Such a replica gets
-    /// ticks.
+    /// On a replica that does not lead, offers its counts to the node while the queue has no
+    /// leader. That needs no timer, because a replica without a leader gets Raft ticks.
     pub(super) fn report_without_leader(&mut self, now_ms: u64) {
         let core = self.shell.core();
         let status = core.status();
-        let follows = status.leader.is_some_and(|leader| leader != self.io.node);
-        self.is_level = status.applied == status.last_index || (self.is_level && !follows);
-        if follows {
-            if self.leaderless_since_ms.take().is_some() {
+        let follows_peer = status.leader.is_some_and(|leader| leader != self.io.node);
+        if status.applied == status.last_index {
+            self.is_caught_up = true;
+        } else if follows_peer {
+            self.is_caught_up = false;
+        }
+
+        if follows_peer {
+            if self.leaderless_since_ms.is_some() {
+                self.leaderless_since_ms = None;
                 self.reporter.step_down(self.queue.group);
             }
-        } else if now_ms >= *self.leaderless_since_ms.get_or_insert(now_ms) + ELECTION_MS
-            || !core.reaches_majority()
-        {
-            // A node that has just started has not heard its peers yet.
-            let is_alone = self.directory.is_up_to_date()
-                && core
-                    .members()
-                    .iter()
-                    .all(|node| *node == self.io.node || core.is_down(*node));
-            match self.own_counts() {
-                Some(report) => self.reporter.offer(&self.queue, report, is_alone),
-                None => self.reporter.step_down(self.queue.group),
-            }
+            return;
+        }
+        let since_ms = *self.leaderless_since_ms.get_or_insert(now_ms);
+        if now_ms < since_ms + ELECTION_MS && core.reaches_majority() {
+            return;
+        }
+
+        // Until its metadata are up to date, a node that has just started may not have reached its
+        // peers yet.
+        let is_self_or_down = |node: &NodeId| *node == self.io.node || core.is_down(*node);
+        let is_alone = self.directory.is_up_to_date() && core.members().iter().all(is_self_or_down);
+        match self.leaderless_report() {
+            Some(report) => self.reporter.offer(&self.queue, report, is_alone),
+            None => self.reporter.step_down(self.queue.group),
         }
     }
 
-    /// What this replica can report without a leader.
-    pub(super) fn own_counts(&self) -> Option<QueueReport> {
+    /// The counts that this replica can report while the queue has no leader. `None` if they would
+    /// mislead.
+    pub(super) fn leaderless_report(&self) -> Option<QueueReport> {
+        if !self.knows_counts() {
+            return None;
+        }
         let replica = QueueReport {
             raft: Some(self.shell.status()),
             ..QueueReport::default()
         };
-        self.knows_counts().then(|| report(self.machine(), replica))
+        Some(report(self.machine(), replica))
     }
 
-    /// Counts that lag are better than none. But only a replica that is level may call the queue
-    /// empty.
+    /// Whether this replica's counts may be shown. Counts that lag are better than none, but only a
+    /// voter that has caught up may call the queue empty.
     fn knows_counts(&self) -> bool {
-        let core = self.shell.core();
-        let is_complete = self.is_level && core.members().contains(&self.io.node);
-        !core.may_have_lost_log()
-            && (is_complete || contents(&core.machine().stats()).0.messages > 0)
+        let core = self.core();
+        if core.may_have_lost_log() {
+            return false;
+        }
+        let is_complete = self.is_caught_up && core.members().contains(&self.io.node);
+        is_complete || lengths(&core.machine().stats()).messages > 0
     }
 
+    /// The part of the replica's description that needs its head message.
     fn details(&mut self, now_ms: u64) -> Result<Details, Error> {
         let cache = self.shell.core().cache();
-        let details = self.shell.core().machine().details(cache.first_index);
-        let mut log = Log::of(&mut self.shell);
-        let head = details.head.and_then(|at| log.read(at));
-        let entry = details.head.and_then(|at| log.entry(at.index));
-        log.end()?;
-        let time_ms = self.shell.core_mut().next_meta(now_ms).time_ms;
+        let details = self.machine().details(cache.first_index);
+
+        let mut log = LogReader::new(&mut self.shell);
+        let head_message = details.head.and_then(|at| log.read(at));
+        let head_entry = details.head.and_then(|at| log.entry(at.index));
+        log.finish()?;
+
+        let time_ms = self.group_time_ms(now_ms);
+        let machine_memory = self.machine().memory() as u64;
         Ok(Details {
-            head_age_ms: entry.map(|(stored_ms, _)| time_ms.saturating_sub(stored_ms)),
-            head_timestamp: head.as_ref().and_then(timestamp),
+            head_age_ms: head_entry.map(|(stored_ms, _)| time_ms.saturating_sub(stored_ms)),
+            head_timestamp: head_message.as_ref().and_then(timestamp),
             cached: details.cached,
-            memory: (self.machine().memory()
-                + size_of::<Self>()
-                + self.preview.as_ref().map_or(0, |preview| preview.memory()))
-                as u64
-                + cache.bytes,
+            memory: machine_memory + replica_memory(self.preview.as_deref()) + cache.bytes,
         })
     }
+}
+
+/// The memory of a replica with this preview, in bytes, without its machine and its entry cache.
+fn replica_memory(preview: Option<&Preview>) -> u64 {
+    let preview_bytes = preview.map_or(0, Preview::memory);
+    (size_of::<QueueReplica>() + preview_bytes) as u64
 }

@@ -7,10 +7,10 @@
 
 use std::time::Duration;
 
-use warren_cluster::group::Error;
+use warren_cluster::group::{Error, GroupCore};
 use warren_directory::budget::HeldMemory;
 use warren_directory::metrics::METRICS;
-use warren_machines::base::{MessageMachine, Rules as _};
+use warren_machines::base::{AnyMachine, MessageMachine, Rules as _};
 use warren_machines::queue::{Early, Preview, QueueMachine};
 use warren_proto::record::{Command, system};
 
@@ -20,29 +20,38 @@ use crate::queue::Driver;
 /// The lease follows the demand of this period. A worker that needs longer for a message does not
 /// notice a commit.
 const PERIOD_MS: u64 = 1_000;
-/// An unused preview is kept for one period more for each this many ready messages, which a new one
-/// would have to copy.
+/// A new preview has to copy all ready messages. So an unused one is kept for one more period for
+/// each time that the queue has this many of them.
 const KEPT_PERIOD_MESSAGES: u64 = 100_000;
 /// The longest time for which a handover waits for sessions on nodes that are reachable.
 const HANDOVER_MS: u64 = 5_000;
 
-/// The driver of a classic or a quorum queue.
+/// The driver of a classic or a quorum queue, which delivers messages before their commit.
 #[derive(Default)]
 pub(crate) struct EarlyDeliveries {
-    /// The preview's part of the node's budget.
-    held: Option<HeldMemory>,
-    /// With a preview, when its period began; without, when messages were last taken from a
-    /// backlog.
+    /// The preview's share of the node's memory budget.
+    preview_memory: Option<HeldMemory>,
+    /// With a preview, when its current period began. Without one, when messages were last taken
+    /// from a backlog.
     since_ms: u64,
-    /// The committed machine's `delivered_total` at the last look.
-    delivered: u64,
+    /// The committed machine's `delivered_total` when it was last read.
+    delivered_total: u64,
+    /// For how many periods in a row the preview has not been used.
     unused_periods: u64,
-    /// The round of confirmation that the preview waits for, and the group's time when it began.
-    confirmation: Option<(u64, u64)>,
+    /// The confirmation of leadership that the preview waits for.
+    confirmation: Option<Confirmation>,
     /// When this leader found a handover that it has not ended yet.
     handover_ms: Option<u64>,
     /// Whether this leader has proposed the end of the handover. A term has only one.
     has_ended_handover: bool,
+}
+
+/// A request to the group to confirm that this replica still leads.
+#[derive(Clone, Copy)]
+struct Confirmation {
+    round: u64,
+    /// The group's time when the round began.
+    started_ms: u64,
 }
 
 impl Driver for EarlyDeliveries {
@@ -55,103 +64,140 @@ impl Driver for EarlyDeliveries {
     }
 
     fn next_wake_ms(&self, _: &dyn MessageMachine, _: u64) -> Option<u64> {
-        let period = self.held.as_ref().map(|_| self.since_ms + PERIOD_MS);
-        self.handover_ms
-            .map(|since_ms| since_ms + HANDOVER_MS)
-            .or(period)
+        if let Some(since_ms) = self.handover_ms {
+            return Some(since_ms + HANDOVER_MS);
+        }
+        let has_preview = self.preview_memory.is_some();
+        has_preview.then_some(self.since_ms + PERIOD_MS)
     }
 
-    /// Sends the deliveries that need not wait for their commit.
+    /// Sends the deliveries that need not wait for their commit, and adjusts the lease.
     fn work(&mut self, replica: &mut QueueReplica, now_ms: u64) -> Result<bool, Error> {
         if self.must_end_handover(replica, now_ms) {
             replica.pending.push(system(&Command::EndHandover));
             return Ok(true);
         }
-        let is_leaving = replica.is_leaving
-            || replica.shell.core().is_transferring()
+
+        // A leader that is about to leave makes no more early deliveries, and ends its lease.
+        let is_leaving = replica.is_transfer_imminent
+            || replica.core().is_transferring()
             || !replica.queue.wanted().contains(&replica.io.node);
-        let has_started = self.start_preview(replica, is_leaving, now_ms)?;
+        let has_started_preview = self.start_preview(replica, is_leaving, now_ms)?;
         let core = replica.shell.core_mut();
         let Some(preview) = &mut replica.preview else {
             return Ok(false);
         };
         let time_ms = core.next_meta(now_ms).time_ms;
-        preview.applied(core.status().applied);
-        if let Some((_, asked_ms)) = self
-            .confirmation
-            .take_if(|(round, _)| core.is_confirmed(*round))
-        {
-            preview.confirm(asked_ms);
-        }
-        let mut deliveries = Vec::new();
+        self.catch_up(preview, core);
+
         // A preview that has outgrown the budget delivers nothing, so its lease ends and it can be
         // dropped.
-        let is_over_budget = self
-            .held
-            .as_ref()
-            .is_some_and(|held| held.exceeded_limit().is_some());
-        let asks = !is_over_budget
-            && !is_leaving
-            && preview.release(
-                core.machine().expect(),
-                time_ms,
-                replica.outbox.stalled().is_empty(),
-                &mut deliveries,
-            )
-            && self
-                .confirmation
-                .is_none_or(|(_, asked_ms)| time_ms >= asked_ms + PERIOD_MS);
-        if asks {
-            self.confirmation = Some((core.confirm_leadership(), time_ms));
+        let is_over_budget = self.is_over_budget();
+        let mut deliveries = Vec::new();
+        let mut has_started_round = false;
+        if !is_over_budget && !is_leaving {
+            let is_outbox_clear = replica.outbox.stalled_nodes().is_empty();
+            let machine = core.machine().expect();
+            let needs_confirmation =
+                preview.release(machine, time_ms, is_outbox_clear, &mut deliveries);
+            if needs_confirmation {
+                has_started_round = self.request_confirmation(core, time_ms);
+            }
         }
+
         let machine = core.machine().expect::<QueueMachine>();
-        let mut lease = if is_leaving {
+        let mut new_lease = if is_leaving {
             preview.end_lease(machine)
         } else {
             preview.grow_lease(machine)
         };
         if now_ms.abs_diff(self.since_ms) >= PERIOD_MS {
             self.since_ms = now_ms;
-            self.held
-                .iter_mut()
-                .for_each(|held| held.set(preview.memory()));
-            if lease.is_none() && !is_leaving {
-                lease = preview.shrink_lease(machine);
+            if let Some(memory) = &mut self.preview_memory {
+                memory.set(preview.memory());
             }
-            self.unused_periods = if preview.is_unused(machine) {
-                self.unused_periods + 1
-            } else {
-                0
-            };
-            let kept_periods = if is_over_budget {
-                0
-            } else {
-                machine.backlog() / KEPT_PERIOD_MESSAGES
-            };
-            if self.unused_periods > kept_periods {
-                replica.preview = None;
-                self.held = None;
-                self.delivered = machine.base().delivered_total();
-                self.unused_periods = 0;
+            if new_lease.is_none() && !is_leaving {
+                new_lease = preview.shrink_lease(machine);
             }
+            self.drop_preview_if_unused(&mut replica.preview, machine, is_over_budget);
         }
-        METRICS.early_deliveries.inc_by(
-            deliveries
-                .iter()
-                .filter(|(effect, _)| effect.log_ref().is_some())
-                .count() as u64,
-        );
+
+        let messages = deliveries
+            .iter()
+            .filter(|(effect, _)| effect.log_ref().is_some());
+        METRICS.early_deliveries.inc_by(messages.count() as u64);
         replica.send_early(deliveries)?;
-        if let Some(lease) = lease {
+        if let Some(lease) = new_lease {
             replica.pending.push(system(&Command::Lease(lease)));
         }
-        Ok(lease.is_some() || asks || has_started)
+        Ok(new_lease.is_some() || has_started_round || has_started_preview)
     }
 }
 
 impl EarlyDeliveries {
-    /// Starts a preview if the lease has to change, if a publish may find a waiting consumer, or
-    /// once messages were taken from a backlog twice within a period. Returns whether it did.
+    /// Tells the preview how far the group has applied, and whether it has confirmed this leader.
+    fn catch_up(&mut self, preview: &mut Preview, core: &GroupCore<AnyMachine>) {
+        preview.applied(core.status().applied);
+        if let Some(confirmation) = self.confirmation
+            && core.is_confirmed(confirmation.round)
+        {
+            self.confirmation = None;
+            preview.confirm(confirmation.started_ms);
+        }
+    }
+
+    /// Starts a round that confirms this leader, unless one has begun within the last period.
+    /// Returns whether it did. `time_ms` is the group's time.
+    fn request_confirmation(&mut self, core: &mut GroupCore<AnyMachine>, time_ms: u64) -> bool {
+        if let Some(confirmation) = self.confirmation
+            && time_ms < confirmation.started_ms + PERIOD_MS
+        {
+            return false;
+        }
+        self.confirmation = Some(Confirmation {
+            round: core.confirm_leadership(),
+            started_ms: time_ms,
+        });
+        true
+    }
+
+    /// Whether there is a preview, and the node's budget for previews is exceeded.
+    fn is_over_budget(&self) -> bool {
+        let memory = self.preview_memory.as_ref();
+        memory.is_some_and(|memory| memory.exceeded_limit().is_some())
+    }
+
+    /// Counts a period in which the preview was not used, and drops the preview after too many.
+    fn drop_preview_if_unused(
+        &mut self,
+        preview: &mut Option<Box<Preview>>,
+        machine: &QueueMachine,
+        is_over_budget: bool,
+    ) {
+        let is_unused = preview
+            .as_ref()
+            .is_some_and(|preview| preview.is_unused(machine));
+        if !is_unused {
+            self.unused_periods = 0;
+            return;
+        }
+
+        self.unused_periods += 1;
+        let kept_periods = if is_over_budget {
+            0
+        } else {
+            machine.backlog() / KEPT_PERIOD_MESSAGES
+        };
+        if self.unused_periods > kept_periods {
+            *preview = None;
+            self.preview_memory = None;
+            self.delivered_total = machine.base().delivered_total();
+            self.unused_periods = 0;
+        }
+    }
+
+    /// Starts a preview if the lease has to end, if a publish may find a waiting consumer, or if a
+    /// backlog is being worked off quickly. Returns whether it did.
     fn start_preview(
         &mut self,
         replica: &mut QueueReplica,
@@ -160,16 +206,12 @@ impl EarlyDeliveries {
     ) -> Result<bool, Error> {
         let core = replica.shell.core();
         let machine = core.machine().expect::<QueueMachine>();
-        if replica.preview.is_some()
-            || replica.proposals.has_entry()
-            || machine.base().term != replica.term
-        {
+        let has_applied_own_term = machine.base().term == replica.term;
+        if replica.preview.is_some() || replica.proposals.has_entry() || !has_applied_own_term {
             return Ok(false);
         }
-        let delivered = machine.base().delivered_total();
-        let is_worked_off = std::mem::replace(&mut self.delivered, delivered) != delivered
-            && machine.backlog() > 0
-            && now_ms.abs_diff(std::mem::replace(&mut self.since_ms, now_ms)) < PERIOD_MS;
+
+        let is_worked_off = self.observe_backlog(machine, now_ms);
         let speculates =
             machine.should_speculate() || (machine.may_speculate() && core.in_flight() > 0);
         let is_needed = if is_leaving {
@@ -180,33 +222,49 @@ impl EarlyDeliveries {
         if !is_needed {
             return Ok(false);
         }
+
         self.since_ms = now_ms;
-        self.held = replica.directory.previews().take(machine.memory());
-        if self.held.is_some() {
-            let mut preview = Preview::new(machine);
-            for (meta, payload) in replica.shell.core_mut().unapplied()? {
-                preview.open_entry(&meta, &payload);
-            }
-            replica.preview = Some(Box::new(preview));
+        self.preview_memory = replica.directory.previews().take(machine.memory());
+        if self.preview_memory.is_none() {
+            return Ok(false);
         }
-        Ok(replica.preview.is_some())
+        let mut preview = Preview::new(machine);
+        for (meta, payload) in replica.shell.core_mut().unapplied()? {
+            preview.open_entry(&meta, &payload);
+        }
+        replica.preview = Some(Box::new(preview));
+        Ok(true)
+    }
+
+    /// Records whether messages were taken from a backlog since the last call. Returns true if that
+    /// has now happened twice within a period.
+    fn observe_backlog(&mut self, machine: &QueueMachine, now_ms: u64) -> bool {
+        let delivered_total = machine.base().delivered_total();
+        let has_delivered = delivered_total != self.delivered_total;
+        self.delivered_total = delivered_total;
+        if !has_delivered || machine.backlog() == 0 {
+            return false;
+        }
+
+        let previous_ms = std::mem::replace(&mut self.since_ms, now_ms);
+        now_ms.abs_diff(previous_ms) < PERIOD_MS
     }
 
     /// Whether the handover has to end without the sessions that have not answered: their nodes are
-    /// all unreachable, or its time is up. Returns true once.
+    /// all unreachable, or its time is up. Returns true at most once.
     fn must_end_handover(&mut self, replica: &QueueReplica, now_ms: u64) -> bool {
-        let awaited = replica
-            .machine()
-            .expect::<QueueMachine>()
-            .awaited_sessions();
-        let Some(mut awaited) = awaited.filter(|_| !self.has_ended_handover) else {
-            if let Some(since_ms) = self.handover_ms.take() {
-                METRICS
-                    .handover
-                    .observe(Duration::from_millis(now_ms.abs_diff(since_ms)));
+        let machine = replica.machine().expect::<QueueMachine>();
+        let mut awaited_sessions = match machine.awaited_sessions() {
+            Some(sessions) if !self.has_ended_handover => sessions,
+            _ => {
+                if let Some(since_ms) = self.handover_ms.take() {
+                    let duration = Duration::from_millis(now_ms.abs_diff(since_ms));
+                    METRICS.handover.observe(duration);
+                }
+                return false;
             }
-            return false;
         };
+
         let since_ms = *self.handover_ms.get_or_insert(now_ms);
         let peers = replica.io.transport.peers();
         // A node that this process has not heard of yet may be up: its peer link is not open right
@@ -216,29 +274,32 @@ impl EarlyDeliveries {
                 .iter()
                 .any(|(peer, state)| *peer == node && !state.is_up())
         };
-        self.has_ended_handover = now_ms.abs_diff(since_ms) >= HANDOVER_MS
-            || awaited.all(|session| is_down(session.node));
+        let has_timed_out = now_ms.abs_diff(since_ms) >= HANDOVER_MS;
+        self.has_ended_handover =
+            has_timed_out || awaited_sessions.all(|session| is_down(session.node));
         self.has_ended_handover
     }
 }
 
 impl QueueReplica {
+    /// Adds early deliveries to the outbox. A speculative one brings its payload along, because its
+    /// publish is not committed. The messages of the others are read from the log.
     pub(super) fn send_early(&mut self, deliveries: Vec<Early>) -> Result<(), Error> {
         for (effect, payload) in deliveries {
             match payload {
                 Some(payload) => self.outbox.add_speculative(effect, self.term, payload),
-                None => self.effect(effect)?,
+                None => self.send_effect(effect)?,
             }
         }
         Ok(())
     }
 
-    /// Before a leader transfer: puts all early deliveries and the end of the lease into the log,
-    /// so that the next leader neither repeats nor marks a message.
+    /// Prepares a leader transfer: puts all early deliveries and the end of the lease into the log,
+    /// so that the next leader neither repeats a message nor marks it as redelivered.
     pub(super) fn end_early_deliveries(&mut self, now_ms: u64) -> Result<(), Error> {
-        self.is_leaving = true;
+        self.is_transfer_imminent = true;
         self.propose_and_perform(now_ms)?;
-        self.is_leaving = false;
+        self.is_transfer_imminent = false;
         if self.preview.is_some() {
             self.propose_now(now_ms);
         }

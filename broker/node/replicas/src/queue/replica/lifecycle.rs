@@ -11,21 +11,23 @@ use warren_machines::base::AnyMachine;
 use warren_machines::metadata::{Catalog, Queue};
 
 use super::super::dead_letters::DeadLetterPublisher;
-use super::super::dormant::{self, Dormant, Facts, Listing};
+use super::super::dormant::{self, ClusterFacts, Dormant, Listing};
 use super::super::environment::Environment;
-use super::super::kinds::is_of_protocol;
+use super::super::kinds::belongs_to_protocol;
 use super::super::outbox::Outbox;
 use super::super::placement::TransferReason;
 use super::super::report::HeadTimestamp;
 use super::super::utilisation::Utilisation;
 use super::super::{Driver, MachineKind};
-use super::QueueReplica;
 use super::reclaim::{self, Reclaim};
+use super::{QueueReplica, has_session_on};
 
-/// What a replica keeps beside its record, if it has any of it.
+/// The state that only some dormant replicas have to keep beside their record.
 pub(in crate::queue) struct Leftovers {
+    /// The driver, if it has state such as the positions of a stream's readers.
     driver: Option<Box<dyn Driver>>,
     head_timestamp: Option<HeadTimestamp>,
+    /// The number of messages that were delivered to consumers of a stream.
     stream_deliveries: u64,
 }
 
@@ -33,22 +35,57 @@ pub(in crate::queue) struct Leftovers {
 pub(in crate::queue) struct Waking {
     pub(in crate::queue) record: Box<Dormant>,
     pub(in crate::queue) leftovers: Option<Box<Leftovers>>,
+    /// Whether the replica may start an election if it knows no leader.
     pub(in crate::queue) may_campaign: bool,
 }
 
-/// What a replica does first.
+/// How a replica has come to run, which decides what [`QueueReplica::begin`] does.
 pub(in crate::queue) enum Beginning {
-    /// `first_leader` is `None` unless the group is new.
+    /// The replica was opened from the store.
     Opened {
+        /// The node that is to lead a new group. `None` unless the group is new.
         first_leader: Option<NodeId>,
     },
+    /// A dormant leader was woken.
     Leads {
+        /// Whether sessions may have ended, or may not know the leader.
         has_doubtful_sessions: bool,
     },
+    /// A dormant replica that does not lead was woken.
     Follows {
+        /// Whether the replica starts an election.
         campaigns: bool,
+        /// Whether this node has reported the statistics of the dormant queue.
         was_listed: bool,
     },
+}
+
+impl Beginning {
+    /// Decides how a dormant replica goes on when it is woken.
+    fn after_dormancy(
+        record: &Dormant,
+        queue: &Queue,
+        this_node: NodeId,
+        may_campaign: bool,
+        facts: &ClusterFacts<'_>,
+    ) -> Self {
+        let leader = record.group.leader();
+        if leader == Some(this_node) {
+            let has_doubtful_sessions = record.has_doubtful_sessions
+                || record.has_leader_query
+                || record.has_ended_session(facts);
+            return Self::Leads {
+                has_doubtful_sessions,
+            };
+        }
+
+        let needs_election = leader.is_none() && may_campaign;
+        Self::Follows {
+            campaigns: needs_election
+                && (record.is_behind || record.is_first_candidate(queue, facts)),
+            was_listed: record.listing != Listing::None,
+        }
+    }
 }
 
 impl QueueReplica {
@@ -65,46 +102,44 @@ impl QueueReplica {
         let may_be_truncated = is_new && options.may_have_lost_log && queue.replicas() == [io.node];
         let machine = kind.new_machine(&queue, &environment.directory);
         let shell = GroupShell::open(io.clone(), group, founders, machine, options)?;
-        let first_leader = queue.first_leader().filter(|_| is_new);
-        Ok((
-            Self {
-                may_be_truncated,
-                ..Self::new(queue, kind, environment, shell)
-            },
-            Beginning::Opened { first_leader },
-        ))
+
+        let first_leader = if is_new { queue.first_leader() } else { None };
+        let mut replica = Self::new(queue, kind, environment, shell);
+        replica.may_be_truncated = may_be_truncated;
+        Ok((replica, Beginning::Opened { first_leader }))
     }
 
     /// Reads the replica from the store, and returns its record if it can be dormant. Changes
-    /// nothing.
+    /// nothing in the store.
     pub(in crate::queue) fn load(
         queue: &Queue,
         environment: &Environment,
-        facts: &Facts<'_>,
+        facts: &ClusterFacts<'_>,
     ) -> Option<Dormant> {
-        let machine = environment
-            .kinds
-            .of(queue)
-            .ok()?
-            .new_machine(queue, &environment.directory);
+        let io = &environment.io;
+        let kind = environment.kinds.for_queue(queue).ok()?;
+        let machine = kind.new_machine(queue, &environment.directory);
         let (founders, options) = group_options(queue, environment);
-        let may_have_lost_log = options.may_have_lost_log;
-        let mut deadline_ms = u64::MAX;
-        let loaded = environment
-            .io
-            .load(queue.group, founders, machine, options, |core| {
-                deadline_ms = dormant::deadline_ms(core, facts.now_ms);
-                // Only the actor of a sole replica tells the operator that it has begun anew.
-                let may_be_empty = !may_have_lost_log && queue.placement_epoch() == 0;
-                (may_be_empty || core.status().term > 0)
-                    && dormant::is_at_rest(core.machine())
-                    && !reclaim::is_mostly_garbage(core)
-            })?;
+
+        // A replica that may have lost its log needs an actor if it is empty. Only the actor of a
+        // sole replica tells the operator that it has begun anew.
+        let may_be_empty = !options.may_have_lost_log && queue.placement_epoch() == 0;
+        let mut deadline_ms = dormant::NO_DEADLINE;
+        let (group, machine) = io.load((queue.group, founders), machine, options, |core| {
+            deadline_ms = dormant::deadline_ms(core, facts.now_ms);
+            let is_empty = core.status().term == 0;
+            (may_be_empty || !is_empty)
+                && dormant::has_no_leader_work(core.machine())
+                && !reclaim::is_mostly_garbage(core)
+        })?;
+
+        let changes_seen = facts.changes.count;
         Some(Dormant::new(
-            environment.io.node,
-            loaded,
+            io.node,
+            group,
+            machine,
             deadline_ms,
-            facts.changes.count,
+            changes_seen,
         ))
     }
 
@@ -113,64 +148,40 @@ impl QueueReplica {
     pub(in crate::queue) fn resume(
         queue: Arc<Queue>,
         environment: &Environment,
-        Waking {
-            mut record,
-            leftovers,
-            may_campaign,
-        }: Waking,
-        facts: &Facts<'_>,
+        waking: Waking,
+        facts: &ClusterFacts<'_>,
     ) -> Result<(Self, Beginning), Error> {
         let io = &environment.io;
+        let mut record = waking.record;
         record.refresh(&queue, facts);
-        if let Some(leader) = record
-            .group
-            .leader()
-            .filter(|leader| record.is_behind && *leader != io.node)
+        // A follower that is behind stops relying on its leader, which has not brought it up to
+        // date.
+        if record.is_behind
+            && let Some(leader) = record.group.leader()
+            && leader != io.node
         {
-            record.group.forget_leadership_of(leader);
+            record.group.depose(leader);
         }
-        let beginning = match record.group.leader() {
-            Some(leader) if leader == io.node => {
-                let has_ended = record
-                    .sessions
-                    .iter()
-                    .any(|session| facts.has_ended(*session));
-                Beginning::Leads {
-                    has_doubtful_sessions: record.has_doubtful_sessions
-                        || record.is_asked_for
-                        || has_ended,
-                }
-            }
-            leader => Beginning::Follows {
-                campaigns: leader.is_none()
-                    && may_campaign
-                    && (record.is_behind || record.is_first(&queue, facts)),
-                was_listed: record.listing != Listing::None,
-            },
-        };
+        let beginning =
+            Beginning::after_dormancy(&record, &queue, io.node, waking.may_campaign, facts);
+
         let machine = Arc::unwrap_or_clone(Dormant::unpack(record.machine, &queue, environment));
-        let options = group_options(&queue, environment).1;
+        let (_, options) = group_options(&queue, environment);
         let shell = GroupShell::resume(io.clone(), queue.group, &record.group, machine, options)?;
-        let kind = environment
-            .kinds
-            .of(&queue)
-            .expect("the replica was opened with its machine");
-        let mut replica = Self {
-            is_level: true,
-            ..Self::new(queue, kind, environment, shell)
-        };
-        if let Some(Leftovers {
-            driver,
-            head_timestamp,
-            stream_deliveries,
-        }) = leftovers.map(|boxed| *boxed)
-        {
+        let kind = environment.kinds.for_queue(&queue);
+        let kind = kind.expect("the replica was opened with its machine");
+        let mut replica = Self::new(queue, kind, environment, shell);
+        replica.is_caught_up = true;
+
+        if let Some(leftovers) = waking.leftovers {
             let leads = matches!(beginning, Beginning::Leads { .. });
-            if let Some(driver) = driver.filter(|driver| leads || driver.is_local()) {
+            if let Some(driver) = leftovers.driver
+                && (leads || driver.has_local_readers())
+            {
                 replica.driver = driver;
             }
-            replica.head_timestamp = head_timestamp;
-            replica.outbox.stream_deliveries = stream_deliveries;
+            replica.head_timestamp = leftovers.head_timestamp;
+            replica.outbox.stream_deliveries = leftovers.stream_deliveries;
         }
         Ok((replica, beginning))
     }
@@ -211,8 +222,8 @@ impl QueueReplica {
             proposed_settings: 0,
             proposals: Default::default(),
             preview: None,
-            is_leaving: false,
-            answers: Default::default(),
+            is_transfer_imminent: false,
+            read_answers: Default::default(),
             placement: Default::default(),
             session_checks_ms: Vec::new(),
             unreachable_nodes: Default::default(),
@@ -223,7 +234,7 @@ impl QueueReplica {
             utilisation: Utilisation::default(),
             reporter: Reporter::new(directory.statistics().clone()),
             leaderless_since_ms: None,
-            is_level: false,
+            is_caught_up: false,
             head_timestamp: environment.reads_head_messages.then(HeadTimestamp::default),
             tail: Default::default(),
             backups: BTreeMap::new(),
@@ -253,13 +264,11 @@ impl QueueReplica {
                 self.dead_letters.warn_if_at_most_once();
                 self.shell.detect_unreachable_members();
                 self.shell.core_mut().seek_group(self.queue.replicas());
-                let is_alone = self.queue.replicas().len() == 1;
-                match first_leader {
-                    Some(leader) if leader != self.io.node && !is_alone => {
-                        self.shell.core_mut().let_campaign_first(leader)
-                    }
-                    None if !is_alone => {}
-                    _ => self.shell.handle(Event::Campaign),
+                let is_only_replica = self.queue.replicas().len() == 1;
+                if is_only_replica || first_leader == Some(self.io.node) {
+                    self.shell.handle(Event::Campaign);
+                } else if let Some(leader) = first_leader {
+                    self.shell.core_mut().let_campaign_first(leader);
                 }
             }
             Beginning::Leads {
@@ -280,31 +289,35 @@ impl QueueReplica {
         self.drive(now_ms)
     }
 
-    /// Sessions notice nothing of this, unless their nodes have changed meanwhile.
+    /// Goes on leading in the term in which the replica fell dormant. Sessions notice nothing of
+    /// this, unless their nodes have changed meanwhile.
     fn resume_leading(&mut self, has_doubtful_sessions: bool, now_ms: u64) {
         self.role = Role::Leader;
         self.term = self.shell.status().term;
         self.outbox.resume_leading(self.leader_epoch(self.term));
+
         if has_doubtful_sessions {
-            let mut nodes =
-                Vec::from_iter(self.machine().base().sessions().map(|session| session.node));
+            let sessions = self.machine().base().sessions();
+            let mut nodes: Vec<NodeId> = sessions.map(|session| session.node).collect();
             nodes.dedup();
-            nodes
-                .into_iter()
-                .filter(|node| *node != self.io.node)
-                .for_each(|node| self.outbox.announce_to(node));
+            for node in nodes {
+                if node != self.io.node {
+                    self.outbox.announce_to(node);
+                }
+            }
             self.check_sessions(None);
             self.schedule_session_checks(now_ms);
         }
+
         self.find_unreachable_nodes(now_ms);
         self.check_placement(TransferReason::Requested, now_ms);
         self.propose_settings();
-        self.utilisation = Utilisation::settled(self.machine().backlog() > 0);
-        self.report(now_ms);
+        self.utilisation = Utilisation::steady(self.machine().backlog() > 0);
+        self.report_statistics(now_ms);
     }
 
-    /// Does what would otherwise need a timer later. Returns whether the replica can then fall
-    /// dormant.
+    /// If the replica is idle, does the work that would otherwise need a timer later. Returns
+    /// whether the replica can fall dormant now. It cannot if it has a deadline by `soon_ms`.
     pub(in crate::queue) fn prepare_dormancy(
         &mut self,
         soon_ms: u64,
@@ -314,12 +327,14 @@ impl QueueReplica {
             return Ok(false);
         }
         self.dead_letters.stop();
-        self.reclaim.hurry(self.shell.core_mut());
-        self.utilisation = Utilisation::settled(self.machine().backlog() > 0);
+        self.reclaim.run_now(self.shell.core_mut());
+        self.utilisation = Utilisation::steady(self.machine().backlog() > 0);
         self.reporter.hurry();
         self.drive(now_ms)?;
+
+        // That work may have caused more, such as a write.
         let is_ready = self.is_idle(soon_ms, now_ms)
-            && self.shell.core().is_settled()
+            && self.core().is_settled()
             && self.reclaim.due_ms().is_none();
         if is_ready {
             self.shell.store_commit();
@@ -328,40 +343,62 @@ impl QueueReplica {
         Ok(is_ready)
     }
 
-    /// Whether nothing is under way, and nothing is due before `soon_ms`.
+    /// Whether nothing is under way, and the machine has no deadline by `soon_ms`. An idle leader
+    /// also stops waiting for the timeouts of unreachable nodes that have no sessions here.
     fn is_idle(&mut self, soon_ms: u64, now_ms: u64) -> bool {
-        if self.role == Role::Leader && !self.needs_ticks() {
-            let base = self.shell.core().machine().base();
-            self.unreachable_nodes
-                .waive(|node| base.sessions().all(|session| session.node != node));
+        if self.needs_ticks() {
+            return false;
         }
-        let core = self.shell.core();
+        if self.role == Role::Leader {
+            let machine = &**self.shell.core().machine();
+            self.unreachable_nodes
+                .skip_reports(|node| !has_session_on(machine, node));
+        }
+
+        let core = self.core();
+        if self.driver.awaits_slow_turn() || core.leader().is_none() {
+            return false;
+        }
+        if self.role != Role::Follower && self.has_leader_work(now_ms) {
+            return false;
+        }
+
         let queue = &self.queue;
-        // What a node's ended sessions were to be told must not keep the queue awake for as long as
-        // that node is down.
-        let is_needless = |node| {
-            !self.directory.reachable().contains(&node)
-                && self.machine().base().sessions().all(|it| it.node != node)
-        };
-        let leads_idly = || {
-            self.next_check_ms(now_ms).is_none()
-                && !(self.placement.needs_reconfiguration() || self.awaits_losses())
-                && self.outbox.stalled().into_iter().all(is_needless)
-                && self.answers.is_empty()
-                && !(self.tail.is_sampling(now_ms) || self.is_being_copied())
-        };
-        !(self.needs_ticks() || self.driver.awaits_turn())
-            && core.leader().is_some()
-            && (self.role == Role::Follower || leads_idly())
-            && !(is_of_protocol(queue) || queue.is_ended() || queue.move_epoch().is_some())
-            && dormant::is_same_set(core.members(), queue.wanted())
-            && dormant::is_at_rest(core.machine())
-            && self.questions.is_empty()
-            && self.demand.is_empty()
-            && dormant::deadline_ms(self.shell.core_mut(), now_ms) > soon_ms
+        let is_moving =
+            queue.moves().is_some() || !dormant::is_same_set(core.members(), queue.wanted());
+        if belongs_to_protocol(queue) || queue.is_ended() || is_moving {
+            return false;
+        }
+        let is_watched = !self.questions.is_empty() || !self.demand.is_empty();
+        if is_watched || !dormant::has_no_leader_work(core.machine()) {
+            return false;
+        }
+        dormant::deadline_ms(self.shell.core_mut(), now_ms) > soon_ms
     }
 
-    /// Takes the replica apart after [`QueueReplica::prepare_dormancy`].
+    /// Whether this leader has work under way or scheduled that a dormant record could not hold.
+    fn has_leader_work(&self, now_ms: u64) -> bool {
+        // Messages for the ended sessions of a node must not keep the queue awake for as long as
+        // that node is down.
+        let needs_its_messages = |node| {
+            self.directory.reachable().contains(&node) || has_session_on(self.machine(), node)
+        };
+        self.next_leader_work_ms(now_ms).is_some()
+            || self.placement.needs_reconfiguration()
+            || self.awaits_losses()
+            || self
+                .outbox
+                .stalled_nodes()
+                .into_iter()
+                .any(needs_its_messages)
+            || !self.read_answers.is_empty()
+            || self.tail.is_sampling(now_ms)
+            || self.is_being_copied()
+    }
+
+    /// Turns the replica into a dormant record. [`QueueReplica::prepare_dormancy`] must have
+    /// returned true. `changes_seen` is the number of changes of peers that the replica was told
+    /// of.
     pub(in crate::queue) fn into_dormant(
         mut self,
         changes_seen: u64,
@@ -369,30 +406,27 @@ impl QueueReplica {
     ) -> (Dormant, Option<Box<Leftovers>>) {
         self.driver.release_memory();
         let deadline_ms = dormant::deadline_ms(self.shell.core_mut(), now_ms);
-        let driver = Some(self.driver).filter(|driver| driver.has_state());
-        let stream_deliveries = self.outbox.stream_deliveries;
-        let has_any = driver.is_some()
-            || stream_deliveries > 0
-            || self
-                .head_timestamp
-                .as_ref()
-                .is_some_and(HeadTimestamp::has_head);
-        let leftovers = has_any.then(|| {
-            Box::new(Leftovers {
-                driver,
-                head_timestamp: self.head_timestamp,
-                stream_deliveries,
-            })
-        });
-        (
-            Dormant::new(
-                self.io.node,
-                self.shell.into_core().into_dormant(),
-                deadline_ms,
-                changes_seen,
-            ),
-            leftovers,
-        )
+
+        let leftovers = Leftovers {
+            driver: self.driver.has_state().then_some(self.driver),
+            head_timestamp: self.head_timestamp,
+            stream_deliveries: self.outbox.stream_deliveries,
+        };
+        let leftovers = leftovers.is_needed().then(|| Box::new(leftovers));
+
+        let (group, machine) = self.shell.into_core().into_dormant();
+        let record = Dormant::new(self.io.node, group, machine, deadline_ms, changes_seen);
+        (record, leftovers)
+    }
+}
+
+impl Leftovers {
+    /// Whether there is anything to keep.
+    fn is_needed(&self) -> bool {
+        let head_timestamp = self.head_timestamp.as_ref();
+        self.driver.is_some()
+            || self.stream_deliveries > 0
+            || head_timestamp.is_some_and(HeadTimestamp::has_head)
     }
 }
 
@@ -409,16 +443,15 @@ fn group_options<'a>(queue: &'a Queue, environment: &Environment) -> (&'a [NodeI
         skipped_entries: queue.skipped_entries.clone(),
         ..environment.options.clone()
     };
+
     // If the node may have lost an earlier replica of this group, the founders may be outdated. The
     // replica then starts without members and learns them from the leader.
-    (
-        if may_have_lost_log && queue.placement_epoch() > 0 {
-            &[]
-        } else {
-            queue.founders()
-        },
-        options,
-    )
+    let founders = if may_have_lost_log && queue.placement_epoch() > 0 {
+        &[]
+    } else {
+        queue.founders()
+    };
+    (founders, options)
 }
 
 /// The first placement epoch that can have added a replica to this node's present data directory.

@@ -9,7 +9,8 @@
 //! time.
 //!
 //! Nor does anybody wait for an acknowledgement while no message is ready. It is deferred, and
-//! rides with the next publish. A session that begins to wait for it says so with one more command.
+//! is proposed with the next publish. A session that begins to wait for it says so with one more
+//! command.
 
 use bytes::Bytes;
 use warren_cluster::group::{ProposeError, Role};
@@ -31,13 +32,13 @@ const PROPOSE_INTERVAL_MS: u64 = 2;
 /// Acknowledgements whose deliveries leave early are collected for this long. The lease grows with
 /// it, and so does the number of messages that a leader's crash can mark as redelivered.
 const COLLECT_MS: u64 = 10;
-/// They are not collected beyond this many batches, so that a session has room for more while those
-/// are committed.
+/// The most batches that are collected for one entry, so that a session has room for more while
+/// those are committed.
 const COLLECTED_BATCHES_MAX: usize = PACED_BATCHES_MAX / 3;
 /// An acknowledgement is deferred for this long, or until the Raft tick after that.
 const DEFERRED_MS: u64 = 75;
-/// None is deferred this long before a deadline of the machine, which may be its consumer's
-/// timeout.
+/// No acknowledgement is deferred this shortly before a deadline of the machine, which may be the
+/// timeout of its consumer.
 const DEADLINE_MARGIN_MS: u64 = 500;
 /// Publishes wait while the uncommitted entries have this size.
 const UNCOMMITTED_BYTES_MAX: u64 = 8 << 20;
@@ -52,9 +53,10 @@ pub(super) struct Proposals {
     time_ms: u64,
     /// Whether nothing may be added to the entry: it is a tick, or Raft has refused it.
     is_sealed: bool,
-    /// Whether the entry has anything but settlements and requests for deliveries.
+    /// Whether a client waits for the entry's commit, because it has anything but settlements and
+    /// requests for deliveries.
     is_awaited: bool,
-    /// Whether it has anything but acknowledgements.
+    /// Whether the entry has anything but acknowledgements.
     has_requests: bool,
     /// When this leader last proposed an entry.
     proposed_ms: u64,
@@ -65,11 +67,13 @@ pub(super) struct Proposals {
 }
 
 impl Proposals {
+    /// Whether the next entry has a batch already.
     pub(super) fn has_entry(&self) -> bool {
         !self.entry.is_empty()
     }
 
-    fn is_due(&self, interval_ms: u64, now_ms: u64) -> bool {
+    /// Whether the last proposal was at least `interval_ms` ago.
+    fn has_waited(&self, interval_ms: u64, now_ms: u64) -> bool {
         now_ms.abs_diff(self.proposed_ms) >= interval_ms
     }
 }
@@ -80,30 +84,40 @@ impl QueueReplica {
         !self.pending.is_empty() || self.proposals.has_entry()
     }
 
+    /// Whether commands wait to be proposed, or are proposed and not applied yet.
+    pub(super) fn has_commands_under_way(&self) -> bool {
+        self.has_unproposed() || self.core().in_flight() > 0
+    }
+
+    /// On the leader, packs the waiting batches into entries and proposes those that are due.
+    /// Records when to try again for the others.
     pub(super) fn propose(&mut self, now_ms: u64) {
         self.proposals.next_ms = None;
-        if self.role != Role::Leader || self.must_step_down() || self.defers(now_ms) {
+        if self.role != Role::Leader || self.must_step_down() {
             return;
         }
-        if self.has_news_of_lag(now_ms) {
+        if self.defers_acknowledgements(now_ms) {
+            return;
+        }
+        if self.has_unlogged_clock_lag(now_ms) {
             self.pending.push(system(&Command::Tick));
         }
+
         while self.has_unproposed() {
             let may_propose = self.may_propose(now_ms);
             self.fill_entry(may_propose, now_ms);
-            let can_wait = self.can_wait();
-            let interval_ms = self.interval_ms();
-            let proposals = &mut self.proposals;
-            let is_due = (may_propose && !can_wait)
-                || proposals.is_sealed
-                || proposals.is_due(interval_ms, now_ms);
-            if !proposals.has_entry() || !is_due {
+            let is_due = (may_propose && !self.can_collect_more())
+                || self.proposals.is_sealed
+                || self.proposals.has_waited(self.interval_ms(), now_ms);
+            if !self.proposals.has_entry() || !is_due {
                 break;
             }
+
+            let proposals = &mut self.proposals;
             match self.shell.propose_at(&proposals.entry, proposals.time_ms) {
                 Ok(()) => {
-                    self.credit
-                        .proposed(&proposals.entry, self.shell.status().last_index);
+                    let index = self.shell.status().last_index;
+                    self.credit.record_proposed(&proposals.entry, index);
                     *proposals = Proposals {
                         proposed_ms: now_ms,
                         ..Proposals::default()
@@ -117,74 +131,104 @@ impl QueueReplica {
                 }
             }
         }
-        self.proposals.next_ms = if !self.has_unproposed() {
-            None
-        } else if self.may_propose(now_ms) && !self.can_wait() {
-            Some(now_ms + self.pending.throttle_ms())
-        } else {
-            // Once the interval is over, the next commit or the return of a peer triggers the next
-            // proposal.
-            let interval_ms = self.interval_ms();
-            (!self.proposals.is_due(interval_ms, now_ms))
-                .then_some(self.proposals.proposed_ms + interval_ms)
-        };
+        self.proposals.next_ms = self.next_proposal_ms(now_ms);
+    }
+
+    /// When the timer has to trigger a proposal for the commands that are left waiting.
+    fn next_proposal_ms(&self, now_ms: u64) -> Option<u64> {
+        if !self.has_unproposed() {
+            return None;
+        }
+        if self.may_propose(now_ms) && !self.can_collect_more() {
+            return Some(now_ms + self.pending.throttle_ms());
+        }
+
+        let interval_ms = self.interval_ms();
+        if self.proposals.has_waited(interval_ms, now_ms) {
+            // The next commit, or the return of a peer, triggers the proposal.
+            return None;
+        }
+        Some(self.proposals.proposed_ms + interval_ms)
     }
 
     /// Proposes the next entry at once, however many are uncommitted.
     pub(super) fn propose_now(&mut self, now_ms: u64) {
-        self.fill_entry(true, now_ms);
-        self.proposals.is_sealed |= self.proposals.has_entry();
+        let may_propose = true;
+        self.fill_entry(may_propose, now_ms);
+        if self.proposals.has_entry() {
+            self.proposals.is_sealed = true;
+        }
         self.propose(now_ms);
     }
 
-    /// Proposes the deferred acknowledgements at once. Returns the index of the last entry, if
-    /// there were any.
+    /// Proposes the deferred acknowledgements at once, and returns the log's last index. Returns
+    /// `None` if nothing was deferred.
     pub(super) fn end_deferral(&mut self, now_ms: u64) -> Option<u64> {
-        self.proposals.deferred_ms?;
+        let is_deferring = self.proposals.deferred_ms.is_some();
+        if !is_deferring {
+            return None;
+        }
         self.propose_now(now_ms);
         Some(self.shell.status().last_index)
     }
 
-    /// Whether the waiting commands are acknowledgements that can wait for the next entry. A
-    /// federation link waits for the credit that they give.
-    fn defers(&mut self, now_ms: u64) -> bool {
-        let is_drained = || match &self.preview {
-            Some(preview) => preview.backlog() == 0,
-            None => self.shell.core().in_flight() == 0 && self.machine().backlog() == 0,
-        };
-        let can_wait = !self.proposals.has_entry()
-            && self.pending.has_only_acknowledgements()
-            && self.demand.is_empty()
-            && is_drained();
-        let deadline_ms = can_wait.then(|| self.machine().next_deadline()).flatten();
-        let is_far = |deadline_ms| {
-            self.shell.core_mut().local_time_ms(deadline_ms, now_ms) > now_ms + DEADLINE_MARGIN_MS
-        };
-        can_wait
-            && deadline_ms.is_none_or(is_far)
-            && now_ms.abs_diff(*self.proposals.deferred_ms.get_or_insert(now_ms)) < DEFERRED_MS
+    /// Whether the waiting commands are acknowledgements that can wait for the next entry. Records
+    /// when they began to wait.
+    fn defers_acknowledgements(&mut self, now_ms: u64) -> bool {
+        if self.proposals.has_entry() || !self.pending.has_only_acknowledgements() {
+            return false;
+        }
+        // A federation link waits for the credit that acknowledgements give, and so does a ready
+        // message.
+        if !self.demand.is_empty() || self.may_have_ready_messages() {
+            return false;
+        }
+        if let Some(deadline_ms) = self.machine().next_deadline() {
+            let local_deadline_ms = self.shell.core_mut().local_time_ms(deadline_ms, now_ms);
+            if local_deadline_ms <= now_ms + DEADLINE_MARGIN_MS {
+                return false;
+            }
+        }
+
+        let since_ms = *self.proposals.deferred_ms.get_or_insert(now_ms);
+        now_ms.abs_diff(since_ms) < DEFERRED_MS
+    }
+
+    /// Whether messages are ready, or may be once the uncommitted entries are applied.
+    fn may_have_ready_messages(&self) -> bool {
+        match &self.preview {
+            Some(preview) => preview.backlog() > 0,
+            None => self.core().in_flight() > 0 || self.machine().backlog() > 0,
+        }
     }
 
     /// Whether an entry with all waiting commands may be proposed now.
     fn may_propose(&self, now_ms: u64) -> bool {
-        self.shell.core().in_flight() < ENTRIES_AT_ONCE
-            || (self.proposals.is_due(PROPOSE_INTERVAL_MS, now_ms) && self.has_room_in_log())
+        if self.core().in_flight() < ENTRIES_AT_ONCE {
+            return true;
+        }
+        self.proposals.has_waited(PROPOSE_INTERVAL_MS, now_ms) && self.has_room_in_log()
     }
 
-    /// Whether no client waits for the commit of the next entry.
-    fn can_wait(&self) -> bool {
-        !(self.proposals.is_awaited || self.proposals.is_sealed)
-            && self.proposals.entry.len() < COLLECTED_BATCHES_MAX
-            && self.pending.is_empty()
-            && self
-                .preview
-                .as_ref()
-                .is_some_and(|preview| preview.has_lease_left(self.machine().expect()))
+    /// Whether the next entry can stay open for more batches, because no client waits for its
+    /// commit.
+    fn can_collect_more(&self) -> bool {
+        let proposals = &self.proposals;
+        if proposals.is_awaited || proposals.is_sealed {
+            return false;
+        }
+        if proposals.entry.len() >= COLLECTED_BATCHES_MAX || !self.pending.is_empty() {
+            return false;
+        }
+        // Without a lease for early deliveries, consumers wait for the commit.
+        let preview = self.preview.as_ref();
+        preview.is_some_and(|preview| preview.has_lease_left(self.machine().expect()))
     }
 
+    /// How long after the last proposal the next entry is due at the latest.
     fn interval_ms(&self) -> u64 {
         let is_unwatched = !self.proposals.has_requests && self.demand.is_empty();
-        if is_unwatched && self.can_wait() {
+        if is_unwatched && self.can_collect_more() {
             COLLECT_MS
         } else {
             PROPOSE_INTERVAL_MS
@@ -192,20 +236,25 @@ impl QueueReplica {
     }
 
     fn has_room_in_log(&self) -> bool {
-        self.shell.core().uncommitted_bytes() < UNCOMMITTED_BYTES_MAX
+        self.core().uncommitted_bytes() < UNCOMMITTED_BYTES_MAX
     }
 
-    /// Moves waiting batches into the next entry.
+    /// Moves waiting batches into the next entry. If that entry may not be proposed yet, this only
+    /// happens for the sake of a preview, which applies the batches at once.
     fn fill_entry(&mut self, may_propose: bool, now_ms: u64) {
-        let has_preview = self.preview.is_some();
-        if self.proposals.is_sealed || self.pending.is_empty() || !(may_propose || has_preview) {
+        if self.proposals.is_sealed || self.pending.is_empty() {
             return;
         }
+        if !may_propose && self.preview.is_none() {
+            return;
+        }
+
         let time_ms = self.group_time_ms(now_ms);
         let machine = self.shell.core().machine();
         let next_entry = machine.next_entry(time_ms, &|| self.pending.reads_ready_messages());
         let bytes_max = next_entry.bytes_max;
         if next_entry.commands != AllowedCommands::All {
+            // The machine has overdue work to do first, one entry at a time.
             if self.shell.core().in_flight() == 0 && !self.proposals.has_entry() {
                 let mut batches = vec![system(&Command::Tick)];
                 if next_entry.commands == AllowedCommands::TickAndCalls {
@@ -215,6 +264,7 @@ impl QueueReplica {
             }
             return;
         }
+
         let all_fit = self.proposals.entry_bytes + self.pending.bytes() <= bytes_max
             && self.has_room_in_log();
         let batches = if may_propose || all_fit {
@@ -234,38 +284,40 @@ impl QueueReplica {
         self.shell.core_mut().next_meta(now_ms).time_ms
     }
 
-    /// Whether an idle leader knows the lag of the group's time, and the log has another. Without
-    /// an entry, the next leader could not count the time since the last one.
-    fn has_news_of_lag(&mut self, now_ms: u64) -> bool {
-        let is_idle = !self.has_unproposed() && self.shell.core().in_flight() == 0;
-        if !is_idle || self.machine().base().ended || !self.can_record_lag() {
+    /// Whether this leader is idle, and knows another lag of the group's time than the log records.
+    /// It then needs an entry, or the next leader could not count the time since the last one.
+    fn has_unlogged_clock_lag(&mut self, now_ms: u64) -> bool {
+        if self.has_commands_under_way() || self.machine().base().ended || !self.can_record_lag() {
             return false;
         }
         let lag_ms = self.shell.core_mut().clock_lag_ms(now_ms);
         lag_ms.is_some() && lag_ms != self.machine().base().clock_lag.lag_ms()
     }
 
+    /// Whether the cluster's format version has the command that records a clock lag.
     fn can_record_lag(&self) -> bool {
-        self.io
-            .versions
-            .agreed()
-            .max(self.machine().base().stamp().version)
-            >= version::CLOCK_LAG
+        let agreed_version = self.io.versions.agreed();
+        let machine_version = self.machine().base().stamp().version;
+        agreed_version.max(machine_version) >= version::CLOCK_LAG
     }
 
-    /// Ends the lag of the group's time if that is harmless. Returns the command with which the
-    /// next entry has to begin, if the log has another lag. That entry must not have a batch yet.
+    /// Ends the lag of the group's time if that is harmless. If the log records another lag,
+    /// returns the command with which the next entry has to begin. That entry must not have a batch
+    /// yet.
     fn update_clock_lag(&mut self, now_ms: u64) -> Option<Bytes> {
         let core = self.shell.core_mut();
         let mut lag_ms = core.clock_lag_ms(now_ms);
         let recorded_ms = core.machine().base().clock_lag.lag_ms();
         let follows_correction = core.unlogged_correction_ms() > 0;
-        if lag_ms > Some(0) && core.in_flight() == 0 && core.machine().may_skip_time() {
+
+        let is_lagging = lag_ms.is_some_and(|lag_ms| lag_ms > 0);
+        if is_lagging && core.in_flight() == 0 && core.machine().may_skip_time() {
             core.end_clock_lag();
             lag_ms = Some(0);
         }
-        let has_news = lag_ms != recorded_ms || follows_correction;
-        if !has_news || !self.can_record_lag() {
+
+        let is_log_outdated = lag_ms != recorded_ms || follows_correction;
+        if !is_log_outdated || !self.can_record_lag() {
             return None;
         }
         Some(system(&Command::ClockLag(ClockLag {
@@ -274,43 +326,54 @@ impl QueueReplica {
         })))
     }
 
+    /// Appends batches to the next entry, and applies them to the preview if there is one.
     fn add_to_entry(&mut self, mut batches: Vec<Bytes>, now_ms: u64) {
-        if !batches.is_empty()
-            && !self.proposals.has_entry()
-            && let Some(lag) = self.update_clock_lag(now_ms)
-        {
-            batches.insert(0, lag);
-        }
-        let Some((first, others)) = batches.split_first() else {
+        if batches.is_empty() {
             return;
-        };
-        let proposals = &mut self.proposals;
-        let preview = &mut self.preview;
-        assert!(!proposals.is_sealed, "nothing is added to a sealed entry");
-        let mut to_add = &batches[..];
-        if !proposals.has_entry() {
-            let meta = self.shell.core_mut().next_meta(now_ms);
-            proposals.time_ms = meta.time_ms;
-            // The preview needs to know whether the entry has nothing but a tick.
-            proposals.is_sealed = others.is_empty() && *first == system(&Command::Tick);
-            if let Some(preview) = preview {
-                preview.open_entry(
-                    &meta,
-                    &if proposals.is_sealed {
-                        first.clone()
-                    } else {
-                        Bytes::new()
-                    },
-                );
+        }
+        assert!(
+            !self.proposals.is_sealed,
+            "nothing is added to a sealed entry"
+        );
+
+        if !self.proposals.has_entry() {
+            if let Some(lag_command) = self.update_clock_lag(now_ms) {
+                batches.insert(0, lag_command);
             }
-            to_add = if proposals.is_sealed { others } else { to_add };
+            self.open_entry(&batches, now_ms);
         }
-        if let Some(preview) = preview {
-            to_add.iter().for_each(|batch| preview.add(batch));
+        // An entry that is sealed now is a lone tick, which the preview has got when it was opened.
+        if !self.proposals.is_sealed
+            && let Some(preview) = &mut self.preview
+        {
+            for batch in &batches {
+                preview.add(batch);
+            }
         }
-        proposals.is_awaited |= !batches.iter().all(|batch| only_settles(batch));
-        proposals.has_requests |= !batches.iter().all(|batch| only_acknowledges(batch));
+
+        let proposals = &mut self.proposals;
+        if !batches.iter().all(|batch| only_settles(batch)) {
+            proposals.is_awaited = true;
+        }
+        if !batches.iter().all(|batch| only_acknowledges(batch)) {
+            proposals.has_requests = true;
+        }
         proposals.entry_bytes += batches.iter().map(Bytes::len).sum::<usize>();
         proposals.entry.extend(batches);
+    }
+
+    /// Fixes the time of the next entry, which begins with `first_batches`. An entry that begins
+    /// with a lone tick is sealed, because the preview has to know that nothing follows the tick.
+    fn open_entry(&mut self, first_batches: &[Bytes], now_ms: u64) {
+        let meta = self.shell.core_mut().next_meta(now_ms);
+        let lone_tick = match first_batches {
+            [batch] if *batch == system(&Command::Tick) => Some(batch),
+            _ => None,
+        };
+        self.proposals.time_ms = meta.time_ms;
+        self.proposals.is_sealed = lone_tick.is_some();
+        if let Some(preview) = &mut self.preview {
+            preview.open_entry(&meta, lone_tick.unwrap_or(&Bytes::new()));
+        }
     }
 }

@@ -1,95 +1,130 @@
-//! Answers the operators' questions that read messages. One that needs the disk is put aside until
-//! its entry is fetched, and one for the leader until an election has ended, which the question
-//! itself may have caused by waking the queue. All wait for the commit of deferred
-//! acknowledgements, which the operator may know of.
+//! Answers the operators' questions: descriptions, browsing, queries, backup steps and the tail.
+//!
+//! A question may have to wait:
+//! - for the disk, until the entry that it reads has been fetched;
+//! - for the end of an election, which the question itself may have caused by waking the queue;
+//! - for the commit of deferred acknowledgements, which the operator may know of.
 
 use warren_cluster::group::{Error, Role};
 use warren_directory::directory::Inbound;
 
-use super::backup::Served;
-use super::{Log, QueueReplica};
+use super::backup::StepProgress;
+use super::{LogReader, QueueReplica};
 
-/// How many questions may wait for the disk. Beyond that the oldest gets no answer, as if it had
-/// timed out.
+/// The most questions that may wait. Beyond that the oldest gets no answer, as if it had timed out.
 const WAITING_MAX: usize = 1_024;
 
+/// An operator's question that cannot be answered yet.
+pub(super) struct WaitingQuestion {
+    question: Inbound,
+    /// The index of the entry that is being fetched for it. `None` if it waits for an election or a
+    /// commit.
+    needed_entry: Option<u64>,
+}
+
 impl QueueReplica {
-    /// Answers a question, now or when its first entry is in memory.
-    pub(super) fn ask(&mut self, question: Inbound, now_ms: u64) -> Result<(), Error> {
-        let awaits_leader =
-            self.is_electing(now_ms) && !matches!(question, Inbound::Describe { .. });
-        if awaits_leader
-            || (self.shell.status().applied < self.awaited_index && self.core().reaches_majority())
-        {
-            self.put_aside(None, question);
+    /// Answers an operator's question, or postpones it until it can be answered.
+    pub(super) fn handle_question(&mut self, question: Inbound, now_ms: u64) -> Result<(), Error> {
+        let needs_leader = !matches!(question, Inbound::Describe { .. });
+        let awaits_election = needs_leader && self.is_electing(now_ms);
+        let awaits_commit =
+            self.shell.status().applied < self.awaited_index && self.core().reaches_majority();
+        if awaits_election || awaits_commit {
+            self.postpone_question(question, None);
             return Ok(());
         }
-        let machine = self.shell.core().machine();
-        let first = match &question {
+
+        let needed_entry = match &question {
             Inbound::Describe {
                 in_detail: true, ..
-            } => machine.approximate_head().map(|at| at.index),
+            } => self.machine().approximate_head().map(|head| head.index),
             Inbound::Browse { from, .. } if self.role == Role::Leader => {
-                self.driver.first_entry(&**machine, *from)
+                self.driver.first_entry(self.machine(), *from)
             }
             _ => None,
         };
-        self.answer(first, question, now_ms)
+        self.answer_question(question, needed_entry, now_ms)
     }
 
-    /// Goes on with the questions whose entries were fetched.
+    /// Tries again to answer the questions that wait.
     pub(super) fn resume_questions(&mut self, now_ms: u64) -> Result<(), Error> {
-        let mut waiting = std::mem::take(&mut self.questions).into_iter();
-        let result = waiting.try_for_each(|(index, question)| match index {
-            Some(_) => self.answer(index, question, now_ms),
-            None => self.ask(question, now_ms),
-        });
-        self.questions.extend(waiting);
-        result
+        let mut remaining = std::mem::take(&mut self.questions).into_iter();
+        while let Some(waiting) = remaining.next() {
+            let result = if waiting.needed_entry.is_some() {
+                self.answer_question(waiting.question, waiting.needed_entry, now_ms)
+            } else {
+                self.handle_question(waiting.question, now_ms)
+            };
+            if result.is_err() {
+                // The other questions go on waiting while the log is repaired.
+                self.questions.extend(remaining);
+                return result;
+            }
+        }
+        Ok(())
     }
 
-    fn answer(&mut self, needed: Option<u64>, question: Inbound, now_ms: u64) -> Result<(), Error> {
-        if let Some(index) = needed.filter(|index| !self.shell.core_mut().fetch(*index)) {
-            self.put_aside(Some(index), question);
-            return Ok(());
+    /// Answers a question, or postpones it if `needed_entry` has to be fetched from the disk first.
+    ///
+    /// A question for the leader is dropped on any other replica. Failures to send an answer are
+    /// ignored: the operator has stopped waiting.
+    fn answer_question(
+        &mut self,
+        question: Inbound,
+        needed_entry: Option<u64>,
+        now_ms: u64,
+    ) -> Result<(), Error> {
+        if let Some(index) = needed_entry {
+            let is_in_memory = self.shell.core_mut().fetch(index);
+            if !is_in_memory {
+                self.postpone_question(question, needed_entry);
+                return Ok(());
+            }
         }
+
+        let is_leader = self.role == Role::Leader;
         match question {
             Inbound::Describe { in_detail, answer } => {
-                drop(answer.send(self.describe(in_detail, now_ms)?))
+                let description = self.describe(in_detail, now_ms)?;
+                let _ = answer.send(description);
             }
-            Inbound::Browse { from, answer } if self.role == Role::Leader => {
-                let mut log = Log::of(&mut self.shell);
+            Inbound::Browse { from, answer } if is_leader => {
+                let mut log = LogReader::new(&mut self.shell);
                 let part = self.driver.browse(&mut log, from);
-                log.end()?;
-                drop(answer.send(part));
+                log.finish()?;
+                let _ = answer.send(part);
             }
-            Inbound::Query { question, answer } if self.role == Role::Leader => {
-                drop(
-                    self.machine()
-                        .query(&question)
-                        .map(|found| answer.send(found)),
-                );
+            Inbound::Query { question, answer } if is_leader => {
+                if let Some(result) = self.machine().query(&question) {
+                    let _ = answer.send(result);
+                }
             }
             Inbound::Backup { id, step, answer } if self.serves_backups() => {
-                match self.back_up(id, step, now_ms)? {
-                    Served::Done(outcome, record) => drop(answer.send((outcome, record))),
-                    Served::Awaits(index) => {
-                        self.put_aside(Some(index), Inbound::Backup { id, step, answer })
+                match self.run_backup_step(id, step, now_ms)? {
+                    StepProgress::Done(result, record) => {
+                        let _ = answer.send((result, record));
+                    }
+                    StepProgress::AwaitsEntry(index) => {
+                        self.postpone_question(Inbound::Backup { id, step, answer }, Some(index));
                     }
                 }
             }
-            Inbound::Tail { from, answer } if self.role == Role::Leader => {
-                drop(answer.send(self.tail.read(from, now_ms)))
+            Inbound::Tail { from, answer } if is_leader => {
+                let samples = self.tail.read(from, now_ms);
+                let _ = answer.send(samples);
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn put_aside(&mut self, index: Option<u64>, question: Inbound) {
+    fn postpone_question(&mut self, question: Inbound, needed_entry: Option<u64>) {
         if self.questions.len() >= WAITING_MAX {
             self.questions.remove(0);
         }
-        self.questions.push((index, question));
+        self.questions.push(WaitingQuestion {
+            question,
+            needed_entry,
+        });
     }
 }

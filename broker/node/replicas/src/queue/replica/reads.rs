@@ -1,54 +1,70 @@
-//! The leader's side of reads (see `client/reads.rs` in the core). It computes the answer when the
-//! read arrives, and sends it once a majority has confirmed that this replica still leads.
-
-use std::collections::VecDeque;
+//! The leader's side of reads, such as a count or a `basic.get` that finds nothing. The leader
+//! computes the answer when the read arrives, and sends it once a majority has confirmed that this
+//! replica still leads. The session's side is in `machines/src/client/reads.rs`.
 
 use warren_cluster::group::{Error, Role};
 use warren_machines::base::Effect;
 use warren_proto::queue;
 use warren_proto::record::SessionId;
 
-use super::{QueueReplica, RESYNCS_MAX};
+use super::QueueReplica;
 
-/// The answers that wait, each with its round of confirmation, ascending. Round 0 needs none.
-pub(super) type Answers = VecDeque<(u64, Effect)>;
+/// The most answers that may wait for a confirmation. Further reads are declined.
+const WAITING_ANSWERS_MAX: usize = 4_096;
+
+/// The answer to a read, which has not been sent yet.
+pub(super) struct ReadAnswer {
+    /// The round in which a majority has to confirm this leader first. 0 if the answer needs no
+    /// confirmation.
+    round: u64,
+    effect: Effect,
+}
 
 impl QueueReplica {
+    /// Computes the answer to a read, and keeps it until leadership is confirmed. If the answer
+    /// would depend on commands that are not applied, the read is declined.
     pub(super) fn on_read(&mut self, session: SessionId, read: &queue::Read, now_ms: u64) {
-        let is_idle = !self.proposals.has_entry() && self.shell.core().in_flight() == 0;
+        let is_all_applied = !self.proposals.has_entry() && self.core().in_flight() == 0;
         let core = self.shell.core_mut();
         let time_ms = core.next_meta(now_ms).time_ms;
+
         // The answer must take into account all commands that have arrived before the read.
-        let stats = match &self.preview {
-            _ if self.role != Role::Leader
-                || !self.pending.is_empty()
-                || self.answers.len() >= RESYNCS_MAX =>
-            {
-                None
-            }
-            Some(preview) => preview.read(core.machine().expect(), session, read, time_ms),
-            None => core
-                .machine()
-                .read(session, read, time_ms)
-                .filter(|_| is_idle),
+        let may_answer = self.role == Role::Leader
+            && self.pending.is_empty()
+            && self.read_answers.len() < WAITING_ANSWERS_MAX;
+        let stats = if !may_answer {
+            None
+        } else if let Some(preview) = &self.preview {
+            preview.read(core.machine().expect(), session, read, time_ms)
+        } else if is_all_applied {
+            core.machine().read(session, read, time_ms)
+        } else {
+            None
         };
-        let answer = Effect::answer(session, read, stats);
+
+        let effect = Effect::answer(session, read, stats);
         if stats.is_none() {
-            return self.answers.push_front((0, answer));
+            self.read_answers
+                .push_front(ReadAnswer { round: 0, effect });
+            return;
         }
         if read.is_get {
             core.machine_mut().base_mut().local_totals.got_empty += 1;
         }
-        self.answers.push_back((core.confirm_leadership(), answer));
+        let round = core.confirm_leadership();
+        self.read_answers.push_back(ReadAnswer { round, effect });
     }
 
-    pub(super) fn send_answers(&mut self) -> Result<(), Error> {
-        while let Some((_, answer)) = self
-            .answers
-            .pop_front_if(|(round, _)| *round == 0 || self.shell.core().is_confirmed(*round))
-        {
-            self.effect(answer)?;
+    /// Sends the answers to reads for which this leader has been confirmed.
+    pub(super) fn send_read_answers(&mut self) -> Result<(), Error> {
+        loop {
+            let core = self.shell.core();
+            let is_due =
+                |answer: &mut ReadAnswer| answer.round == 0 || core.is_confirmed(answer.round);
+            let Some(answer) = self.read_answers.pop_front_if(is_due) else {
+                return Ok(());
+            };
+            self.send_effect(answer.effect)?;
         }
-        Ok(())
     }
 }

@@ -1,66 +1,89 @@
-//! Decides when a replica gives the disk space of its departed messages back without further
-//! traffic.
+//! Decides when a replica frees the disk space of removed messages although no traffic follows.
 //!
-//! A growing log is compacted by itself. This is for the rest: after a purge, an expiry or the last
-//! acknowledgement. Each replica decides alone, because compaction does not change the replicated
-//! state.
+//! A growing log is compacted by itself. This module covers the log that has stopped growing: after
+//! a purge, an expiry or the last acknowledgement. Each replica decides alone, because compaction
+//! does not change the replicated state.
 
 use warren_cluster::group::{GroupCore, Options};
 use warren_machines::base::AnyMachine;
 
-/// A log of at most this size, one block of a disk, is left alone.
+/// A log of at most this size, one block of a disk, is not worth compacting.
 pub const IDLE_LOG_BYTES_MAX: u64 = 4 << 10;
-/// Much space is reclaimed this many times sooner than [`Options::reclaim_after_ms`], because a
-/// disk alarm may wait for it. Little space can wait: a replica that was away needs a snapshot once
-/// the log is gone.
-const URGENCY: u64 = 10;
+/// A lot of space is reclaimed this many times sooner than [`Options::reclaim_after_ms`], because a
+/// disk alarm may wait for it. A little space can wait: once the log is gone, a replica that was
+/// away needs a snapshot.
+const URGENT_SPEEDUP: u64 = 10;
 
-/// A replica's timer for reclaiming space.
+/// A replica's timer for reclaiming disk space.
 pub(super) struct Reclaim {
-    after_ms: u64,
+    /// How long reclaiming waits unless it is urgent.
+    delay_ms: u64,
     /// The size of an uncompacted log from which reclaiming is urgent.
     urgent_bytes: u64,
-    /// When to reclaim, and the index of the snapshot at the time when that was planned.
-    due: Option<(u64, u64)>,
+    plan: Option<ReclaimPlan>,
+}
+
+#[derive(Clone, Copy)]
+struct ReclaimPlan {
+    due_ms: u64,
+    /// The index of the group's snapshot when the plan was made.
+    snapshot_index: u64,
 }
 
 impl Reclaim {
     pub(super) fn new(options: &Options) -> Self {
         Self {
-            after_ms: options.reclaim_after_ms,
+            delay_ms: options.reclaim_after_ms,
             urgent_bytes: options.snapshot_log_bytes / 16,
-            due: None,
+            plan: None,
         }
     }
 
     /// When [`Reclaim::wake`] has to be called.
     pub(super) fn due_ms(&self) -> Option<u64> {
-        self.due.map(|(due_ms, _)| due_ms)
+        self.plan.map(|plan| plan.due_ms)
     }
 
     /// Sets the timer if there is something to reclaim. Must be called after entries were applied.
     pub(super) fn schedule(&mut self, core: &GroupCore<AnyMachine>, now_ms: u64) {
         let is_urgent = core.uncompacted_bytes() > self.urgent_bytes || core.has_freed_entries();
-        let due_ms = now_ms + self.after_ms / if is_urgent { URGENCY } else { 1 };
-        let is_sooner = self.due_ms().is_none_or(|planned_ms| due_ms < planned_ms);
+        let due_ms = if is_urgent {
+            now_ms + self.delay_ms / URGENT_SPEEDUP
+        } else {
+            now_ms + self.delay_ms
+        };
+
+        let is_sooner = self.plan.is_none_or(|plan| due_ms < plan.due_ms);
         if is_sooner && (core.has_freed_entries() || is_mostly_garbage(core)) {
-            self.due = Some((due_ms, core.status().snapshot_index));
+            self.plan = Some(ReclaimPlan {
+                due_ms,
+                snapshot_index: core.status().snapshot_index,
+            });
         }
     }
 
-    /// Reclaims now what was to be reclaimed later. A poll of the group must follow.
-    pub(super) fn hurry(&mut self, core: &mut GroupCore<AnyMachine>) {
-        if self.due.take().is_some() {
+    /// Reclaims at once what was scheduled for later. A poll of the group must follow.
+    pub(super) fn run_now(&mut self, core: &mut GroupCore<AnyMachine>) {
+        if self.plan.is_some() {
+            self.plan = None;
             core.reclaim(is_mostly_garbage(core));
         }
     }
 
     /// Reclaims space if that is due. A poll of the group must follow.
     pub(super) fn wake(&mut self, core: &mut GroupCore<AnyMachine>, now_ms: u64) {
-        if let Some((_, snapshot_index)) = self.due.take_if(|(due_ms, _)| *due_ms <= now_ms) {
-            let is_growing = core.status().snapshot_index > snapshot_index;
-            core.reclaim(!is_growing && is_mostly_garbage(core));
+        let Some(plan) = self.plan else {
+            return;
+        };
+        if now_ms < plan.due_ms {
+            return;
         }
+        self.plan = None;
+
+        // A log that has got a newer snapshot meanwhile is growing, and is compacted by itself.
+        let is_growing = core.status().snapshot_index > plan.snapshot_index;
+        let needs_snapshot = !is_growing && is_mostly_garbage(core);
+        core.reclaim(needs_snapshot);
     }
 }
 
@@ -68,12 +91,12 @@ impl Reclaim {
 /// snapshot. Then taking a snapshot costs less than it frees, and sending one to a replica that was
 /// away costs less than sending that log.
 pub(super) fn is_mostly_garbage(core: &GroupCore<AnyMachine>) -> bool {
-    // An estimate may miss one large entry among many small ones, so it does not show that the log
-    // is small.
-    let tolerated = if core.has_retained_entries() {
+    // The size of retained entries is an estimate, which may miss one large entry among many small
+    // ones. So it does not show that the log is small.
+    let tolerated_bytes = if core.has_retained_entries() {
         0
     } else {
         IDLE_LOG_BYTES_MAX
     };
-    core.uncompacted_bytes() > tolerated + 2 * core.machine().log_bytes()
+    core.uncompacted_bytes() > tolerated_bytes + 2 * core.machine().log_bytes()
 }

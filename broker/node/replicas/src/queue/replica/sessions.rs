@@ -1,6 +1,8 @@
 //! Finds the queue's sessions whose client or node is gone, so that the state machine requeues
 //! their messages.
 
+use std::collections::BTreeMap;
+
 use warren_cluster::NodeId;
 use warren_cluster::group::Role;
 use warren_proto::node::{SessionCheck, node_message::Kind};
@@ -15,33 +17,27 @@ const SESSION_CHECKS_MS: [u64; 3] = [2_000, 10_000, 30_000];
 
 impl QueueReplica {
     /// Ends all sessions of processes that have ended, and asks the other nodes whether their
-    /// sessions still exist. `only` limits the questions to one node.
-    pub(super) fn check_sessions(&mut self, only: Option<NodeId>) {
+    /// sessions still exist. With `only_node`, only the sessions of that node are checked.
+    pub(super) fn check_sessions(&mut self, only_node: Option<NodeId>) {
         for (node, incarnation) in self.directory.ended_incarnations() {
             self.end_sessions_of(node, incarnation);
         }
-        let mut asked: std::collections::BTreeMap<(NodeId, u64), Vec<u64>> =
-            std::collections::BTreeMap::new();
-        let mut gone = Vec::new();
+
+        // The ids of the sessions on other nodes, by node and incarnation.
+        let mut remote_sessions: BTreeMap<(NodeId, u64), Vec<u64>> = BTreeMap::new();
         for session in self.shell.core().machine().base().sessions() {
-            if only.is_some_and(|only| only != session.node) {
+            if only_node.is_some_and(|node| node != session.node) {
                 continue;
             }
-            if session.node == self.io.node {
-                if !self.directory.has_session(session) {
-                    gone.push(session);
-                }
-            } else {
-                asked
-                    .entry((session.node, session.incarnation))
-                    .or_default()
-                    .push(session.id);
+            if session.node != self.io.node {
+                let process = (session.node, session.incarnation);
+                remote_sessions.entry(process).or_default().push(session.id);
+            } else if !self.directory.has_session(session) {
+                self.pending.push(system(&Command::SessionDown(session)));
             }
         }
-        for session in gone {
-            self.pending.push(system(&Command::SessionDown(session)));
-        }
-        for ((node, incarnation), ids) in asked {
+
+        for ((node, incarnation), ids) in remote_sessions {
             let check = SessionCheck {
                 group: self.group(),
                 incarnation,
@@ -56,8 +52,7 @@ impl QueueReplica {
         let has_ended =
             |session: SessionId| session.node == node && session.incarnation <= incarnation;
         // Batches that are not applied yet could still create a session of an ended process.
-        let is_busy = self.has_unproposed() || self.shell.core().in_flight() > 0;
-        if is_busy || self.shell.core().machine().base().sessions().any(has_ended) {
+        if self.has_commands_under_way() || self.machine().base().sessions().any(has_ended) {
             self.pending
                 .push(system(&Command::NodeDown { node, incarnation }));
         }
@@ -66,13 +61,11 @@ impl QueueReplica {
     /// How long the queue waits for an unreachable node. `None` if it waits forever, or if this
     /// replica may be the one that is cut off.
     pub(super) fn disconnected_timeout_ms(&self) -> Option<u64> {
-        self.queue
-            .settings
-            .disconnected_timeout_ms
-            .filter(|_| self.shell.core().reaches_majority())
+        let timeout_ms = self.queue.settings.disconnected_timeout_ms?;
+        self.core().reaches_majority().then_some(timeout_ms)
     }
 
-    /// Finds the nodes that are unreachable, for a new leader.
+    /// Records which nodes with sessions are unreachable. A new leader calls this.
     pub(super) fn find_unreachable_nodes(&mut self, now_ms: u64) {
         self.unreachable_nodes.became_leader();
         let peers = self.io.transport.peers();
@@ -91,36 +84,43 @@ impl QueueReplica {
     /// Tells the state machine which nodes have been unreachable for too long, so that it requeues
     /// the messages of their sessions.
     pub(super) fn report_unreachable_nodes(&mut self, now_ms: u64) {
-        let Some(disconnected_timeout_ms) = self
-            .disconnected_timeout_ms()
-            .filter(|_| self.role == Role::Leader)
-        else {
+        if self.role != Role::Leader {
+            return;
+        }
+        let Some(timeout_ms) = self.disconnected_timeout_ms() else {
             return;
         };
-        for node in self
-            .unreachable_nodes
-            .timed_out(disconnected_timeout_ms, now_ms)
-        {
-            let sessions = self.shell.core().machine().base().sessions();
-            let incarnations = sessions.filter(|session| session.node == node);
-            let known = incarnations.map(|session| session.incarnation).max();
-            if let Some(incarnation) = known.or_else(|| self.possible_incarnation(node)) {
-                tracing::info!(queue = %self.queue.name, node = self.directory.name_of(node), "requeueing the messages of an unreachable node");
-                self.pending
-                    .push(system(&Command::NodeUnreachable { node, incarnation }));
-            }
+
+        for node in self.unreachable_nodes.timed_out(timeout_ms, now_ms) {
+            let Some(incarnation) = self.latest_session_incarnation(node) else {
+                continue;
+            };
+            tracing::info!(
+                queue = %self.queue.name,
+                node = self.directory.name_of(node),
+                "requeueing the messages of an unreachable node"
+            );
+            self.pending
+                .push(system(&Command::NodeUnreachable { node, incarnation }));
         }
     }
 
-    /// The last known incarnation of a node that has no session in this queue yet. `None` unless a
-    /// batch that is not applied yet could still create such a session.
-    fn possible_incarnation(&self, node: NodeId) -> Option<u64> {
-        if !self.has_unproposed() && self.shell.core().in_flight() == 0 {
-            return None;
+    /// The latest incarnation of `node` that has a session in this queue, or may be about to get
+    /// one. `None` if there is no such incarnation.
+    fn latest_session_incarnation(&self, node: NodeId) -> Option<u64> {
+        let sessions = self.machine().base().sessions();
+        let latest = sessions
+            .filter(|session| session.node == node)
+            .map(|session| session.incarnation)
+            .max();
+        if latest.is_some() || !self.has_commands_under_way() {
+            return latest;
         }
+
+        // A batch that is not applied yet could still create a session.
         let peers = self.io.transport.peers();
-        let known = peers.into_iter().find(|(peer, _)| *peer == node);
-        known.map(|(_, state)| state.incarnation())
+        let (_, state) = peers.into_iter().find(|(peer, _)| *peer == node)?;
+        Some(state.incarnation())
     }
 
     /// Schedules further session checks after a forced recovery. Abandoned nodes may answer the

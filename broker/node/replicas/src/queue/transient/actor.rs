@@ -34,7 +34,8 @@ impl TransientActor {
         panics_on: Option<Bytes>,
         register: impl FnOnce(Addr<Self>),
     ) {
-        let (capacity, turn) = crate::queue::allowance(&queue);
+        let capacity = crate::queue::mailbox_capacity(&queue);
+        let turn = crate::queue::actor_turn(&queue);
         start_registered(arbiter, capacity, register, move |_| Self {
             core: open(queue, own_ms()),
             timer: QueueTimer::default(),
@@ -43,14 +44,14 @@ impl TransientActor {
         });
     }
 
-    /// Calls `act` with the current time. A panic in `act` stops only this queue.
-    fn contained(
+    /// Calls `step` with the current time. A panic in `step` stops only this queue, and deletes it.
+    fn run_step(
         &mut self,
         ctx: &mut Context<Self>,
-        act: impl FnOnce(&mut Self, &mut Context<Self>, u64),
+        step: impl FnOnce(&mut Self, &mut Context<Self>, u64),
     ) {
         let began_ms = own_ms();
-        if let Err(panic) = contain(|| act(self, ctx, began_ms)) {
+        if let Err(panic) = contain(|| step(self, ctx, began_ms)) {
             self.core.crashed(&panic);
             ctx.stop();
         }
@@ -59,15 +60,18 @@ impl TransientActor {
         }
     }
 
-    fn arm(&mut self, ctx: &mut Context<Self>, now: u64) {
-        let (due, next_check_ms) = self.core.next_wake(now);
-        self.timer.arm(ctx, due, next_check_ms, |actor, ctx| {
-            actor.contained(ctx, |actor, ctx, now| {
-                let is_due = actor.timer.fired(now);
-                actor.core.wake(is_due, now);
-                actor.arm(ctx, now);
-            });
+    /// Sets the timer for the queue's next deadline or other work.
+    fn set_timer(&mut self, ctx: &mut Context<Self>, now_ms: u64) {
+        let next_wake = self.core.next_wake(now_ms);
+        self.timer.arm(ctx, next_wake, |actor, ctx| {
+            actor.run_step(ctx, Self::on_timer);
         });
+    }
+
+    fn on_timer(&mut self, ctx: &mut Context<Self>, now_ms: u64) {
+        let needs_entry = self.timer.on_fired(now_ms);
+        self.core.wake(needs_entry, now_ms);
+        self.set_timer(ctx, now_ms);
     }
 }
 
@@ -75,10 +79,10 @@ impl Actor for TransientActor {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Self::Context) {
-        self.contained(ctx, |actor, ctx, now| {
-            actor.core.begin(now);
+        self.run_step(ctx, |actor, ctx, now_ms| {
+            actor.core.begin(now_ms);
             // Even an unused queue can have a deadline: its expiry.
-            actor.arm(ctx, now);
+            actor.set_timer(ctx, now_ms);
         });
     }
 }
@@ -87,16 +91,16 @@ impl Handler<Inbound> for TransientActor {
     type Result = ();
 
     fn handle(&mut self, message: Inbound, ctx: &mut Self::Context) {
-        self.contained(ctx, |actor, ctx, now| {
+        self.run_step(ctx, |actor, ctx, now_ms| {
             if let Inbound::Batch { bytes, .. } = &message {
                 panic_if_injected(actor.panics_on.as_deref(), bytes);
             }
-            let ends = matches!(message, Inbound::Stop { .. });
-            actor.core.handle(message, now);
-            if ends {
+            let is_last = matches!(message, Inbound::Stop { .. });
+            actor.core.handle(message, now_ms);
+            if is_last {
                 ctx.stop();
             } else {
-                actor.arm(ctx, now);
+                actor.set_timer(ctx, now_ms);
             }
         });
     }

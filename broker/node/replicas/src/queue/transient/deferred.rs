@@ -1,5 +1,5 @@
-//! Batches that a transient queue defers while it cannot page out, because the disk does not keep
-//! up, and an inbox while its connections do not.
+//! Batches that a transient queue cannot apply yet: because it would have to page them out to a
+//! disk that does not keep up, or because it is an inbox whose connections do not keep up.
 //!
 //! A deferred batch is not confirmed and still counts against its connection's memory, so its
 //! publisher slows down. The later batches of the same session wait behind it. Other sessions, such
@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use crate::queue::credit::{BatchId, id_of};
+use crate::queue::credit::{BatchId, batch_id};
 
 /// How often a queue checks whether it can page out again.
 const RETRY_MS: u64 = 10;
@@ -19,50 +19,58 @@ const WAIT_MAX_MS: u64 = 1_000;
 
 /// The deferred batches, in the order of their arrival.
 #[derive(Default)]
-pub(super) struct Deferred {
+pub(super) struct DeferredBatches {
     batches: VecDeque<Bytes>,
     /// The ids of those batches that belong to a session.
     ids: BTreeSet<BatchId>,
     /// Since when the oldest batch is first in line.
     since_ms: u64,
+    /// When to check next whether the oldest batch can be applied.
     retry_ms: u64,
 }
 
-impl Deferred {
-    /// Keeps the batch for [`Deferred::pop`] if it has to wait. Returns whether it has to.
+impl DeferredBatches {
+    /// Keeps the batch for [`DeferredBatches::pop`] if `must_wait` says so, or if it has to follow
+    /// a deferred batch. Returns whether the batch is deferred; if not, the caller applies it.
     pub(super) fn defer(
         &mut self,
-        bytes: &Bytes,
+        batch: &Bytes,
         must_wait: impl FnOnce(&[u8]) -> bool,
         now_ms: u64,
     ) -> bool {
-        if !must_wait(bytes) && !self.has_batch_before(bytes) {
+        if !must_wait(batch) && !self.has_batch_before(batch) {
             return false;
         }
         if self.batches.is_empty() {
             self.since_ms = now_ms;
             self.retry_ms = now_ms + RETRY_MS;
         }
+
         // A session resends a batch that is not answered for a second. One copy is enough.
-        if id_of(bytes).is_none_or(|id| self.ids.insert(id)) {
-            self.batches.push_back(bytes.clone());
+        let is_new = match batch_id(batch) {
+            Some(id) => self.ids.insert(id),
+            None => true,
+        };
+        if is_new {
+            self.batches.push_back(batch.clone());
         }
         true
     }
 
-    /// Whether a deferred batch must be applied before this one. A batch of no session can end any
-    /// session, so it waits for all.
-    fn has_batch_before(&self, bytes: &[u8]) -> bool {
-        let has_batch = |(session, _)| {
-            self.ids
-                .range((session, 0)..=(session, u64::MAX))
-                .next()
-                .is_some()
+    /// Whether a deferred batch must be applied before this one.
+    fn has_batch_before(&self, batch: &[u8]) -> bool {
+        if self.batches.is_empty() {
+            return false;
+        }
+        // A batch of no session can end any session, so it waits for all.
+        let Some(BatchId { session, .. }) = batch_id(batch) else {
+            return true;
         };
-        !self.batches.is_empty() && id_of(bytes).is_none_or(has_batch)
+        let id = |first_seq| BatchId { session, first_seq };
+        self.ids.range(id(0)..=id(u64::MAX)).next().is_some()
     }
 
-    /// Returns the oldest batch if the queue can apply it now.
+    /// Removes and returns the oldest batch, if `must_wait` allows that or it has waited too long.
     pub(super) fn pop(
         &mut self,
         must_wait: impl FnOnce(&[u8]) -> bool,
@@ -73,7 +81,7 @@ impl Deferred {
             self.retry_ms = now_ms + RETRY_MS;
             return None;
         }
-        if let Some(id) = id_of(bytes) {
+        if let Some(id) = batch_id(bytes) {
             self.ids.remove(&id);
         }
         self.since_ms = now_ms;
@@ -84,7 +92,7 @@ impl Deferred {
         oldest
     }
 
-    /// When to call [`Deferred::pop`]. `None` if nothing is deferred.
+    /// When to call [`DeferredBatches::pop`]. `None` if nothing is deferred.
     pub(super) fn next_retry_ms(&self) -> Option<u64> {
         (!self.batches.is_empty()).then_some(self.retry_ms)
     }
@@ -138,7 +146,7 @@ mod tests {
         ));
         let resume = pool.files.pause();
         let entries = backlogged(&pool);
-        let mut deferred = Deferred::default();
+        let mut deferred = DeferredBatches::default();
         let other_queue = Entries::new(pool.clone());
         assert!(
             !deferred.defer(&batch(1, 1, LONG), |bytes| other_queue.must_wait(bytes), 0),
@@ -179,7 +187,7 @@ mod tests {
         ));
         let _resume = pool.files.pause();
         let entries = backlogged(&pool);
-        let mut deferred = Deferred::default();
+        let mut deferred = DeferredBatches::default();
         assert!((1..3).all(|seq| deferred.defer(
             &batch(1, seq, LONG),
             |bytes| entries.must_wait(bytes),

@@ -16,27 +16,42 @@ use warren_proto::record::parts;
 use super::paging::Hole;
 use super::pool::{Block, Pool};
 
-/// How often a queue looks whether the kernel has fetched a block: about the latency of a cloud
+/// How often a queue checks whether the kernel has fetched a block: about the latency of a cloud
 /// volume.
 const POLL_MS: u64 = 2;
-/// A block that has not come after ten seconds is read with waiting, because only that reports an
-/// error.
+/// A block that has not come after ten seconds is read with a blocking read, because only that
+/// reports an error.
 const POLLS_MAX: u64 = 10_000 / POLL_MS;
 
-/// An entry's index, and an offset in that entry.
-type Position = (u64, usize);
+/// A byte position in a queue's entries.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    /// The index of the entry.
+    index: u64,
+    /// The offset in that entry.
+    offset: usize,
+}
 
+/// A part of an entry that holds messages.
+struct EntryPart {
+    /// When the entry was applied.
+    time_ms: u64,
+    block: Arc<Block>,
+}
+
+/// The entries of one transient queue that still hold messages.
 pub(super) struct Entries {
-    /// Each block with its entry's time, by the position at which it starts.
-    blocks: BTreeMap<Position, (u64, Arc<Block>)>,
+    /// The parts of all entries, by the position at which they start.
+    parts: BTreeMap<Position, EntryPart>,
     pool: Arc<Pool>,
-    /// See [`Entries::memory`].
+    /// The size of the messages that are in memory, in bytes, without broadcasts.
     memory: usize,
     /// The block that was last read from a file: the next message is often in it too.
     last_read: RefCell<Option<(Position, Bytes)>>,
     /// Whether a read has been pending since the last [`Entries::wake`].
     is_fetching: Cell<bool>,
-    /// How often in a row that was so, without any block being read from a file.
+    /// How many wake-ups in a row have followed a pending read, with no read from a file
+    /// succeeding.
     polls: Cell<u64>,
     /// File space of removed entries that was not freed yet.
     hole: Option<Hole>,
@@ -45,7 +60,7 @@ pub(super) struct Entries {
 impl Entries {
     pub(super) fn new(pool: Arc<Pool>) -> Self {
         Self {
-            blocks: BTreeMap::new(),
+            parts: BTreeMap::new(),
             pool,
             memory: 0,
             last_read: RefCell::default(),
@@ -63,121 +78,166 @@ impl Entries {
                 .any(|part| self.pool.would_page_out(part, self.memory))
     }
 
+    /// Keeps the parts of an entry that hold messages. `time_ms` is when the entry was applied.
     pub(super) fn insert(&mut self, index: u64, time_ms: u64, entry: &Bytes) {
         for part in parts(entry) {
-            let block = self.pool.keep(entry, &part, self.memory);
+            let block = self.pool.store(entry, &part, self.memory);
             self.memory += block.queue_memory();
-            self.blocks
-                .insert((index, part.range.start), (time_ms, block));
+            let offset = part.range.start;
+            self.parts
+                .insert(Position { index, offset }, EntryPart { time_ms, block });
         }
     }
 
+    /// Removes all parts of the entry at `index`.
     pub(super) fn remove(&mut self, index: u64) {
-        while let Some((&start, _)) = self.blocks.range(positions(index)).next()
-            && let Some((_, block)) = self.blocks.remove(&start)
-        {
-            self.release(block);
+        while let Some((&start, _)) = self.parts.range(positions(index)).next() {
+            let part = self.parts.remove(&start).expect("the part was just found");
+            self.release(part.block);
         }
     }
 
+    /// Returns a block to the pool. File space that comes free is merged with that of the previous
+    /// blocks if it follows them, so that one hole is punched for many blocks.
     fn release(&mut self, block: Arc<Block>) {
         self.memory -= block.queue_memory();
         let Some(freed) = self.pool.release(block) else {
             return;
         };
-        let freed = match &mut self.hole {
-            Some(hole) => hole.extend(freed).err(),
-            None => Some(freed),
+        let Some(hole) = &mut self.hole else {
+            self.hole = Some(freed);
+            return;
         };
-        if let Some(before) = freed.and_then(|freed| self.hole.replace(freed)) {
-            self.pool.files.free(before);
+        if let Err(separate) = hole.extend(freed) {
+            let previous = std::mem::replace(hole, separate);
+            self.pool.files.free(previous);
         }
     }
 
     /// Drops the read cache and frees the file space of removed entries.
     pub(super) fn end_turn(&mut self) {
-        self.last_read.get_mut().take();
+        *self.last_read.get_mut() = None;
         if let Some(hole) = self.hole.take() {
             self.pool.files.free(hole);
         }
     }
 
-    /// When the queue must try its pending reads again, after calling [`Entries::wake`].
+    /// When the queue must call [`Entries::wake`] and try its pending reads again.
     pub(super) fn next_poll_ms(&self, now_ms: u64) -> Option<u64> {
-        self.is_fetching
-            .get()
-            .then(|| (now_ms + 1).next_multiple_of(POLL_MS))
+        if !self.is_fetching.get() {
+            return None;
+        }
+        Some((now_ms + 1).next_multiple_of(POLL_MS))
     }
 
+    /// Must be called when the queue's timer has fired. Counts how long reads have been pending.
     pub(super) fn wake(&mut self) {
-        self.polls.set(if self.is_fetching.take() {
-            self.polls.get() + 1
+        let was_fetching = self.is_fetching.take();
+        if was_fetching {
+            self.polls.set(self.polls.get() + 1);
         } else {
-            0
-        });
+            self.polls.set(0);
+        }
     }
 
-    /// The publish payload at `at`; pending while it is fetched. Panics if its file cannot be read.
+    /// Reads the publish payload at `at`. Pending while the kernel fetches it from the disk, and
+    /// `None` if its entry was removed.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the payload's file cannot be read.
     pub(super) fn poll(&self, at: LogRef) -> Poll<Option<Bytes>> {
-        self.read(at, false).map(|read| read.map(expect_read))
+        let may_wait = false;
+        self.read(at, may_wait).map(expect_read)
     }
 
-    /// Like [`Entries::poll`], but waits for the disk.
+    /// Reads the publish payload at `at`, and waits for the disk if necessary. `None` if its entry
+    /// was removed.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the payload's file cannot be read.
     pub(super) fn payload(&self, at: LogRef) -> Option<Bytes> {
-        ready(self.read(at, true))?.map(expect_read)
+        let may_wait = true;
+        match self.read(at, may_wait) {
+            Poll::Ready(result) => expect_read(result),
+            Poll::Pending => None,
+        }
     }
 
-    /// The publish payload at `at`, if it can be read at once.
+    /// The publish payload at `at`, if it can be read at once and without an error.
     pub(super) fn try_payload(&self, at: LogRef) -> Option<Bytes> {
-        ready(self.read(at, false))??.ok()
+        let may_wait = false;
+        match self.read(at, may_wait) {
+            Poll::Ready(Ok(payload)) => payload,
+            Poll::Ready(Err(_)) | Poll::Pending => None,
+        }
     }
 
-    fn read(&self, at: LogRef, may_wait: bool) -> Poll<Option<io::Result<Bytes>>> {
-        let before = self
-            .blocks
-            .range(..=(at.index, at.offset as usize))
-            .next_back();
-        let Some((&start, (_, block))) = before.filter(|((index, _), _)| *index == at.index) else {
-            return Poll::Ready(None);
+    /// Reads the publish payload at `at` from its block. `None` if its entry was removed. Without
+    /// `may_wait`, the read is pending while the kernel fetches the block.
+    fn read(&self, at: LogRef, may_wait: bool) -> Poll<io::Result<Option<Bytes>>> {
+        let position = Position {
+            index: at.index,
+            offset: at.offset as usize,
         };
-        let at = LogRef {
-            offset: at.offset - start.1 as u32,
+        let (start, block) = match self.parts.range(..=position).next_back() {
+            Some((start, part)) if start.index == at.index => (*start, &part.block),
+            _ => return Poll::Ready(Ok(None)),
+        };
+        let in_block = LogRef {
+            offset: at.offset - start.offset as u32,
             ..at
         };
+
+        if let Some(bytes) = block.in_memory() {
+            return Poll::Ready(Ok(Some(payload_at(bytes, in_block))));
+        }
         let mut last_read = self.last_read.borrow_mut();
-        let cached = last_read
-            .as_ref()
-            .filter(|(last, _)| *last == start)
-            .map(|(_, bytes)| bytes);
-        if let Some(bytes) = block.in_memory().or(cached) {
-            return Poll::Ready(Some(Ok(payload_at(bytes, at))));
+        if let Some((cached_start, bytes)) = &*last_read
+            && *cached_start == start
+        {
+            return Poll::Ready(Ok(Some(payload_at(bytes, in_block))));
         }
-        let read = block.read(may_wait || self.polls.get() >= POLLS_MAX);
-        if read.is_pending() {
-            self.is_fetching.set(true)
-        } else {
-            self.polls.set(0)
-        }
-        read.map(|read| Some(read.map(|bytes| payload_at(&last_read.insert((start, bytes)).1, at))))
+
+        let is_overdue = self.polls.get() >= POLLS_MAX;
+        let Poll::Ready(result) = block.read(may_wait || is_overdue) else {
+            self.is_fetching.set(true);
+            return Poll::Pending;
+        };
+        self.polls.set(0);
+        let bytes = result?;
+        let payload = payload_at(&bytes, in_block);
+        *last_read = Some((start, bytes));
+        Poll::Ready(Ok(Some(payload)))
     }
 
-    /// Returns an entry with its messages at their offsets, and zeros between its parts. Panics if
-    /// its file cannot be read.
+    /// Rebuilds the entry at `index`, with its messages at their offsets and zeros between its
+    /// parts. Waits for the disk if necessary. `None` if the entry was removed.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the entry's file cannot be read.
     pub(super) fn entry(&self, index: u64) -> Option<Bytes> {
         let mut entry = Vec::new();
-        for ((_, offset), (_, block)) in self.blocks.range(positions(index)) {
-            entry.resize(*offset, 0);
-            entry.extend_from_slice(&expect_read(ready(block.read(true))?));
+        for (start, part) in self.parts.range(positions(index)) {
+            let may_wait = true;
+            let Poll::Ready(result) = part.block.read(may_wait) else {
+                return None;
+            };
+            entry.resize(start.offset, 0);
+            entry.extend_from_slice(&expect_read(result));
         }
-        (!entry.is_empty()).then(|| entry.into())
+        if entry.is_empty() {
+            return None;
+        }
+        Some(entry.into())
     }
 
-    /// When an entry was applied.
+    /// When the entry at `index` was applied. `None` if it was removed.
     pub(super) fn time_ms(&self, index: u64) -> Option<u64> {
-        self.blocks
-            .range(positions(index))
-            .next()
-            .map(|(_, (time_ms, _))| *time_ms)
+        let (_, part) = self.parts.range(positions(index)).next()?;
+        Some(part.time_ms)
     }
 
     /// The size of the messages that are in memory, in bytes, without broadcasts.
@@ -188,29 +248,23 @@ impl Entries {
 
 impl Drop for Entries {
     fn drop(&mut self) {
-        for (_, block) in std::mem::take(&mut self.blocks).into_values() {
-            self.release(block);
+        for part in std::mem::take(&mut self.parts).into_values() {
+            self.release(part.block);
         }
         self.end_turn();
     }
 }
 
-/// All positions in an entry.
+/// All positions in the entry at `index`.
 fn positions(index: u64) -> RangeInclusive<Position> {
-    (index, 0)..=(index, usize::MAX)
+    let position = |offset| Position { index, offset };
+    position(0)..=position(usize::MAX)
 }
 
-fn ready<T>(poll: Poll<T>) -> Option<T> {
-    if let Poll::Ready(value) = poll {
-        Some(value)
-    } else {
-        None
-    }
-}
-
-/// A panic deletes this queue and no other. The queue is useless without its messages.
-fn expect_read(read: io::Result<Bytes>) -> Bytes {
-    read.unwrap_or_else(|error| {
+/// Unwraps the result of reading a paging file. The panic after an error deletes this queue and no
+/// other. The queue would be useless without its messages.
+fn expect_read<T>(result: io::Result<T>) -> T {
+    result.unwrap_or_else(|error| {
         panic!("messages that were paged to a file cannot be read: {error}")
     })
 }

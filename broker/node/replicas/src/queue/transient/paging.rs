@@ -14,15 +14,16 @@
 //! Raft log's syncs would wait behind them.
 
 use std::fs::File;
-use std::io::{self};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use warren_host::files;
 
 /// The length after which a new file is begun, far below what file systems allow.
@@ -46,16 +47,24 @@ const UNWRITTEN_MAX: usize = 32 << 20;
 #[derive(Debug)]
 pub(super) struct PagingFiles {
     dir: PathBuf,
-    /// The file that is written to, and its length.
-    current: Mutex<Option<(Arc<File>, u64)>>,
+    /// The file that new entries are written to. `None` before the first write.
+    current: Mutex<Option<CurrentFile>>,
     shared: Arc<Shared>,
     /// The paging thread's job queue. `None` if the thread could not be spawned.
     jobs: OnceLock<Option<Sender<Job>>>,
 }
 
+#[derive(Debug)]
+struct CurrentFile {
+    file: Arc<File>,
+    /// Where the next entry starts.
+    end: u64,
+}
+
 /// State shared between the paging thread and the queues.
 #[derive(Debug)]
 struct Shared {
+    /// Whether the file system can punch holes. Assumed until an attempt fails.
     has_holes: AtomicBool,
     /// The size of the messages that are in memory because they are not written yet, in bytes.
     unwritten: AtomicUsize,
@@ -63,14 +72,17 @@ struct Shared {
     queued: AtomicUsize,
     /// The file space of all entries that were not freed, in bytes.
     used: AtomicU64,
-    /// The last write has failed. A queue then does the next write itself, so that it sees any
-    /// error.
+    /// Whether the last write has failed. A queue then does the next write itself, so that it sees
+    /// any error.
     has_failed: AtomicBool,
 }
 
+/// Work for the paging thread.
 #[derive(Debug)]
 enum Job {
+    /// Writes an entry to its file, and drops its copy in memory.
     Write(Paged),
+    /// Returns a range of a file to the file system.
     Free(Hole),
     #[cfg(test)]
     Report(Sender<()>),
@@ -144,7 +156,8 @@ impl PagingFiles {
         len as u64 > BLOCK_LEN && self.shared.queued.load(Ordering::Relaxed) >= BACKLOG_BYTES
     }
 
-    /// Moves an entry to a file.
+    /// Moves an entry to a file. Usually the paging thread writes it later. If that thread is too
+    /// far behind, or its last write has failed, the caller waits for the write.
     pub(super) fn write(&self, bytes: Bytes) -> io::Result<Paged> {
         let len = bytes.len();
         let (file, start) = self.reserve(len as u64)?;
@@ -154,71 +167,76 @@ impl PagingFiles {
             len,
             unwritten: Arc::default(),
         };
-        let Shared {
-            unwritten,
-            has_failed,
-            ..
-        } = &*self.shared;
-        let is_full = unwritten.load(Ordering::Relaxed) + len > UNWRITTEN_MAX;
-        let jobs = self
-            .jobs()
-            .filter(|_| !is_full && !has_failed.load(Ordering::Relaxed));
-        match jobs {
-            Some(jobs) => {
-                *paged.unwritten() = Some(DirtyEntry::new(bytes, &self.shared));
-                self.shared.queued.fetch_add(len, Ordering::Relaxed);
-                // Sending cannot fail: the thread runs as long as this sender exists.
-                let _ = jobs.send(Job::Write(paged.clone()));
-            }
-            None => {
-                paged.file.write_all_at(&bytes, start)?;
-                has_failed.store(false, Ordering::Relaxed);
-            }
+
+        let shared = &self.shared;
+        let is_full = shared.unwritten.load(Ordering::Relaxed) + len > UNWRITTEN_MAX;
+        if let Some(jobs) = self.jobs()
+            && !is_full
+            && !shared.has_failed.load(Ordering::Relaxed)
+        {
+            *paged.unwritten.lock() = Some(DirtyEntry::new(bytes, shared));
+            shared.queued.fetch_add(len, Ordering::Relaxed);
+            // Sending cannot fail: the thread runs as long as this sender exists.
+            let _ = jobs.send(Job::Write(paged.share()));
+        } else {
+            paged.file.write_all_at(&bytes, start)?;
+            shared.has_failed.store(false, Ordering::Relaxed);
         }
+
         let space = (len as u64).next_multiple_of(BLOCK_LEN);
-        self.shared.used.fetch_add(space, Ordering::Relaxed);
+        shared.used.fetch_add(space, Ordering::Relaxed);
         Ok(paged)
     }
 
+    /// The job queue of the paging thread, which the first call starts. `None` if the thread could
+    /// not be spawned.
     fn jobs(&self) -> Option<&Sender<Job>> {
-        let start = || {
-            let (jobs_tx, jobs) = channel();
-            let shared = Arc::clone(&self.shared);
-            let thread = std::thread::Builder::new().name("paging".to_owned());
-            thread
-                .spawn(move || shared.run(&jobs))
-                .ok()
-                .map(|_| jobs_tx)
-        };
-        self.jobs.get_or_init(start).as_ref()
+        self.jobs.get_or_init(|| self.spawn_thread()).as_ref()
     }
 
+    fn spawn_thread(&self) -> Option<Sender<Job>> {
+        let (jobs_tx, jobs_rx) = channel();
+        let shared = Arc::clone(&self.shared);
+        let thread = std::thread::Builder::new().name("paging".to_owned());
+        thread.spawn(move || shared.run(&jobs_rx)).ok()?;
+        Some(jobs_tx)
+    }
+
+    /// Reserves room for `len` bytes, in a new file if the current one is full. Returns the file
+    /// and the offset of that room.
     fn reserve(&self, len: u64) -> io::Result<(Arc<File>, u64)> {
-        let len_max = match self.shared.has_holes.load(Ordering::Relaxed) {
-            true => FILE_LEN,
-            false => SOLID_FILE_LEN,
+        let file_len_max = if self.shared.has_holes.load(Ordering::Relaxed) {
+            FILE_LEN
+        } else {
+            SOLID_FILE_LEN
         };
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((file, end)) = &mut *current
-            && *end < len_max
+        let space = len.next_multiple_of(BLOCK_LEN);
+
+        let mut current = self.current.lock();
+        if let Some(CurrentFile { file, end }) = &mut *current
+            && *end < file_len_max
         {
             let start = *end;
-            *end += len.next_multiple_of(BLOCK_LEN);
+            *end += space;
             return Ok((Arc::clone(file), start));
         }
         let file = Arc::new(tempfile::tempfile_in(&self.dir)?);
-        *current = Some((Arc::clone(&file), len.next_multiple_of(BLOCK_LEN)));
+        *current = Some(CurrentFile {
+            file: Arc::clone(&file),
+            end: space,
+        });
         Ok((file, 0))
     }
 
+    /// Frees the disk space of removed entries, on the paging thread if there is one.
     pub(super) fn free(&self, hole: Hole) {
-        self.shared
-            .used
-            .fetch_sub(hole.end - hole.start, Ordering::Relaxed);
+        self.shared.used.fetch_sub(hole.len(), Ordering::Relaxed);
         match self.jobs() {
-            // Sending cannot fail: the thread runs as long as this sender exists.
-            Some(jobs) => drop(jobs.send(Job::Free(hole))),
-            None => self.shared.free(&hole),
+            Some(jobs) => {
+                // Sending cannot fail: the thread runs as long as this sender exists.
+                let _ = jobs.send(Job::Free(hole));
+            }
+            None => self.shared.punch_hole(&hole),
         }
     }
 
@@ -259,29 +277,34 @@ impl PagingFiles {
 impl Shared {
     /// The paging thread's main loop.
     fn run(&self, jobs: &Receiver<Job>) {
-        let mut unsynced = 0;
+        let mut unsynced_bytes = 0;
         for job in jobs {
             match job {
                 Job::Write(paged) => {
                     self.write(&paged);
                     self.queued.fetch_sub(paged.len, Ordering::Relaxed);
-                    unsynced += paged.len;
-                    if unsynced >= SYNC_BYTES
-                        && self.used.load(Ordering::Relaxed) > UNSYNCED_FILES_MAX
-                    {
-                        unsynced = 0;
+                    unsynced_bytes += paged.len;
+                    let are_files_large = self.used.load(Ordering::Relaxed) > UNSYNCED_FILES_MAX;
+                    if are_files_large && unsynced_bytes >= SYNC_BYTES {
+                        unsynced_bytes = 0;
                         self.sync(&paged.file);
                     }
                 }
-                Job::Free(hole) => self.free(&hole),
+                Job::Free(hole) => self.punch_hole(&hole),
                 #[cfg(test)]
-                Job::Report(done) => drop(done.send(())),
+                Job::Report(done) => {
+                    let _ = done.send(());
+                }
                 #[cfg(test)]
-                Job::Pause(resume) => drop(resume.recv()),
+                Job::Pause(resume) => {
+                    let _ = resume.recv();
+                }
             }
         }
     }
 
+    /// Writes an entry to its file, and drops its copy in memory. If the write fails, the entry
+    /// stays in memory, and goes on counting as unwritten.
     fn write(&self, paged: &Paged) {
         // If this thread holds the only reference, the queue has dropped the entry and the write
         // can be skipped.
@@ -289,38 +312,51 @@ impl Shared {
         if is_gone {
             return;
         }
-        let bytes = paged
-            .unwritten()
-            .as_ref()
-            .map(|unwritten| unwritten.bytes.clone());
-        let written = bytes.map_or(Ok(()), |bytes| paged.file.write_all_at(&bytes, paged.start));
-        match written {
-            Ok(()) => *paged.unwritten() = None,
-            // The entry stays in memory, and counts as unwritten.
-            Err(error) if !self.has_failed.swap(true, Ordering::Relaxed) => {
-                tracing::warn!(%error, "messages of transient queues stay in memory: they cannot be written to a file");
+        // The lock is not held during the write, so that the queue can read the entry meanwhile.
+        let Some(bytes) = paged.unwritten_bytes() else {
+            return;
+        };
+
+        if let Err(error) = paged.file.write_all_at(&bytes, paged.start) {
+            let had_failed = self.has_failed.swap(true, Ordering::Relaxed);
+            if !had_failed {
+                tracing::warn!(
+                    %error,
+                    "messages of transient queues stay in memory: they cannot be written to a file"
+                );
             }
-            Err(_) => {}
+            return;
         }
+        *paged.unwritten.lock() = None;
     }
 
+    /// Syncs a paging file, and logs the first failure of a series.
     fn sync(&self, file: &File) {
-        if let Err(error) = file.sync_data()
-            && !self.has_failed.swap(true, Ordering::Relaxed)
-        {
-            tracing::error!(%error, "paged messages of transient queues may be damaged: their file cannot be synced");
+        let Err(error) = file.sync_data() else {
+            return;
+        };
+        let had_failed = self.has_failed.swap(true, Ordering::Relaxed);
+        if !had_failed {
+            tracing::error!(
+                %error,
+                "paged messages of transient queues may be damaged: their file cannot be synced"
+            );
         }
     }
 
-    fn free(&self, hole: &Hole) {
-        if files::punch_hole(&hole.file, hole.start, hole.end - hole.start).is_err() {
+    /// Returns a range of a file to the file system, or records that it cannot punch holes.
+    fn punch_hole(&self, hole: &Hole) {
+        let result = files::punch_hole(&hole.file, hole.start, hole.len());
+        if result.is_err() {
             self.has_holes.store(false, Ordering::Relaxed);
         }
     }
 }
 
 impl Paged {
-    fn clone(&self) -> Self {
+    /// A second reference to the entry, for the paging thread. `Paged` is not `Clone`, because its
+    /// file space must be freed only once.
+    fn share(&self) -> Self {
         Self {
             file: Arc::clone(&self.file),
             start: self.start,
@@ -329,39 +365,45 @@ impl Paged {
         }
     }
 
-    fn unwritten(&self) -> MutexGuard<'_, Option<DirtyEntry>> {
-        self.unwritten
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+    /// The entry's bytes, if they are not in the file yet.
+    fn unwritten_bytes(&self) -> Option<Bytes> {
+        let unwritten = self.unwritten.lock();
+        unwritten.as_ref().map(|entry| entry.bytes.clone())
     }
 
     /// Reads the entry. Without `may_wait`, an entry that is not in the page cache is pending, and
     /// the kernel fetches it.
-    pub(super) fn read(&self, may_wait: bool) -> Poll<io::Result<Bytes>> {
-        if let Some(unwritten) = &*self.unwritten() {
-            return Poll::Ready(Ok(unwritten.bytes.clone()));
+    pub(super) fn read(&self, mut may_wait: bool) -> Poll<io::Result<Bytes>> {
+        if let Some(bytes) = self.unwritten_bytes() {
+            return Poll::Ready(Ok(bytes));
         }
+
         let mut bytes = vec![0; self.len];
-        let cached = match files::read_cached(&self.file, &mut bytes, self.start) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
-            cached => cached,
+        let cached_len = match files::read_cached(&self.file, &mut bytes, self.start) {
+            Ok(len) => len,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
+            // The file system cannot tell what is cached, so the read has to wait.
+            Err(_) => {
+                may_wait = true;
+                0
+            }
         };
-        // If the file system cannot tell what is cached, the read has to wait.
-        let may_wait = may_wait || cached.is_err();
-        let cached = cached.unwrap_or(0);
-        let rest = &mut bytes[cached..];
-        let at = self.start + cached as u64;
-        if !may_wait
-            && !rest.is_empty()
-            && files::prefetch(&self.file, at, rest.len() as u64).is_ok()
-        {
-            return Poll::Pending;
+
+        let missing = &mut bytes[cached_len..];
+        let missing_start = self.start + cached_len as u64;
+        if !may_wait && !missing.is_empty() {
+            let prefetch = files::prefetch(&self.file, missing_start, missing.len() as u64);
+            if prefetch.is_ok() {
+                return Poll::Pending;
+            }
         }
-        Poll::Ready(self.file.read_exact_at(rest, at).map(|()| bytes.into()))
+        self.file.read_exact_at(missing, missing_start)?;
+        Poll::Ready(Ok(bytes.into()))
     }
 }
 
 impl Hole {
+    /// The file space of an entry that is no longer needed, in whole blocks.
     pub(super) fn new(paged: Paged) -> Self {
         let end = paged.start + (paged.len as u64).next_multiple_of(BLOCK_LEN);
         Self {
@@ -369,6 +411,10 @@ impl Hole {
             start: paged.start,
             end,
         }
+    }
+
+    fn len(&self) -> u64 {
+        self.end - self.start
     }
 
     /// Merges `next` into this hole if it directly follows in the same file; otherwise returns it
@@ -414,7 +460,7 @@ mod tests {
         if files.shared.has_holes.load(Ordering::Relaxed) {
             assert!(space() + 9_000_000 < before, "{before}, then {}", space());
         }
-        assert!(first.unwritten().is_none(), "it is in the file");
+        assert!(first.unwritten_bytes().is_none(), "it is in the file");
         assert_eq!(read(&first).expect("readable"), [1; 100_000][..]);
         assert_eq!(read(&last).expect("readable"), [100; 100_000][..]);
     }
@@ -449,7 +495,7 @@ mod tests {
         files.settle();
         assert_eq!(files.shared.unwritten.load(Ordering::Relaxed), 0);
         for (paged, byte) in all.iter().zip(0..) {
-            assert!(paged.unwritten().is_none());
+            assert!(paged.unwritten_bytes().is_none());
             assert_eq!(read(paged).expect("readable"), vec![byte; 300_000]);
         }
     }

@@ -8,10 +8,11 @@ use std::collections::hash_map::Entry;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use warren_directory::budget::{HeldMemory, NodeMemory};
 use warren_proto::record::{Part, PayloadId};
@@ -30,6 +31,7 @@ pub struct Pool {
     pub(super) files: PagingFiles,
     /// Counts the blocks in memory, without those that wait to be written.
     budget: NodeMemory,
+    /// The block of each broadcast that a queue holds.
     broadcasts: Mutex<FxHashMap<PayloadId, Weak<Block>>>,
     /// The broadcasts' part of the used budget.
     broadcast_bytes: AtomicUsize,
@@ -37,26 +39,27 @@ pub struct Pool {
     has_warned: AtomicBool,
 }
 
-/// The bytes of a [`Part`]. Each holder must pass it to [`Pool::release`].
+/// The bytes of one [`Part`] of an entry. Each holder must pass the block to [`Pool::release`].
 #[derive(Debug)]
 pub(super) struct Block {
-    /// Boxed, because most blocks have none.
-    id: Option<Box<PayloadId>>,
-    place: Place,
+    /// The id of the broadcast that the block holds. Boxed, because most blocks have none.
+    broadcast: Option<Box<PayloadId>>,
+    storage: BlockStorage,
 }
 
+/// Where the bytes of a block are.
 #[derive(Debug)]
-enum Place {
+enum BlockStorage {
     Memory(Bytes, HeldMemory),
     Paged(Paged),
 }
 
 impl Pool {
-    /// The budget of a node with plenty of memory. Its page cache serves further messages nearly as
-    /// quickly.
+    /// The budget of a node with plenty of memory. More would gain little, because the page cache
+    /// serves further messages nearly as quickly.
     pub const BUDGET_MAX: usize = 64 * QUEUE_MEMORY_MAX;
 
-    /// An empty pool, which pages out to files in `dir`.
+    /// Creates an empty pool, which pages out to files in `dir`.
     pub fn new(dir: PathBuf, budget: NodeMemory) -> Self {
         Self {
             files: PagingFiles::new(dir),
@@ -67,110 +70,133 @@ impl Pool {
         }
     }
 
-    /// Returns a block with this part of `entry`, for a queue that has `queue_bytes` in memory.
-    pub(super) fn keep(&self, entry: &Bytes, part: &Part, queue_bytes: usize) -> Arc<Block> {
+    /// Returns a block with this part of `entry`, for a queue that has `queue_bytes` in memory. For
+    /// a broadcast, that is the block which other queues hold already, if there is one.
+    pub(super) fn store(&self, entry: &Bytes, part: &Part, queue_bytes: usize) -> Arc<Block> {
         let Some(id) = part.id else {
-            return self.create(entry, part, queue_bytes);
+            return self.create_block(entry, part, queue_bytes);
         };
-        if let Some(shared) = self.broadcasts().get(&id).and_then(Weak::upgrade) {
-            return shared;
+        if let Some(existing) = self.broadcasts.lock().get(&id).and_then(Weak::upgrade) {
+            return existing;
         }
+
         // Creating a block can write to a file, so it needs to happen outside the lock. Another
         // queue may be quicker.
-        let created = self.create(entry, part, queue_bytes);
-        let mut broadcasts = self.broadcasts();
-        let Some(shared) = broadcasts.get(&id).and_then(Weak::upgrade) else {
-            broadcasts.insert(id, Arc::downgrade(&created));
-            return created;
+        let new_block = self.create_block(entry, part, queue_bytes);
+        let mut broadcasts = self.broadcasts.lock();
+        let Some(existing) = broadcasts.get(&id).and_then(Weak::upgrade) else {
+            broadcasts.insert(id, Arc::downgrade(&new_block));
+            return new_block;
         };
         drop(broadcasts);
-        if let Some(hole) = self.release(created) {
+        if let Some(hole) = self.release(new_block) {
             self.files.free(hole);
         }
-        shared
+        existing
     }
 
     /// Gives up a block. If this was its last holder and it was paged out, returns the file space
     /// to free.
     pub(super) fn release(&self, block: Arc<Block>) -> Option<Hole> {
         let block = Arc::into_inner(block)?;
-        if let Some(id) = &block.id {
+        if let Some(id) = &block.broadcast {
             self.broadcast_bytes
                 .fetch_sub(block.memory(), Ordering::Relaxed);
             // A late copy of the broadcast may have got a new block already.
-            if let Entry::Occupied(known) = self.broadcasts().entry(**id)
-                && known.get().strong_count() == 0
+            if let Entry::Occupied(registered) = self.broadcasts.lock().entry(**id)
+                && registered.get().strong_count() == 0
             {
-                known.remove();
+                registered.remove();
             }
         }
-        match block.place {
-            Place::Memory(..) => None,
-            Place::Paged(paged) => Some(Hole::new(paged)),
+        match block.storage {
+            BlockStorage::Memory(..) => None,
+            BlockStorage::Paged(paged) => Some(Hole::new(paged)),
         }
     }
 
-    /// Whether [`Pool::keep`] would write to a file.
+    /// Whether [`Pool::store`] would write this part to a file.
     pub(super) fn would_page_out(&self, part: &Part, queue_bytes: usize) -> bool {
-        !self.fits(part, queue_bytes)
-            && part
-                .id
-                .is_none_or(|id| !self.broadcasts().contains_key(&id))
+        if self.fits_in_memory(part, queue_bytes) {
+            return false;
+        }
+        let is_stored = |id| self.broadcasts.lock().contains_key(&id);
+        !part.id.is_some_and(is_stored)
     }
 
-    fn fits(&self, part: &Part, queue_bytes: usize) -> bool {
+    /// Whether a part fits into the node's budget, and into the share of it for broadcasts or for a
+    /// queue that has `queue_bytes` in memory.
+    fn fits_in_memory(&self, part: &Part, queue_bytes: usize) -> bool {
         let used = self.budget.used();
         let limit = self.budget.limit();
-        let (held, held_max) = match part.id {
+        let len = part.range.len();
+        let fits_share = if part.id.is_some() {
             // A subscriber that lags must not use half of the budget, which would make all queues
             // small.
-            Some(_) => (self.broadcast_bytes.load(Ordering::Relaxed), limit / 4),
-            None if used > limit / 2 => (queue_bytes, SMALL_QUEUE_MEMORY_MAX),
-            None => (queue_bytes, QUEUE_MEMORY_MAX),
+            self.broadcast_bytes.load(Ordering::Relaxed) + len <= limit / 4
+        } else if used > limit / 2 {
+            queue_bytes + len <= SMALL_QUEUE_MEMORY_MAX
+        } else {
+            queue_bytes + len <= QUEUE_MEMORY_MAX
         };
-        used + part.range.len() <= limit && held + part.range.len() <= held_max
+        fits_share && used + len <= limit
     }
 
-    fn create(&self, entry: &Bytes, part: &Part, queue_bytes: usize) -> Arc<Block> {
+    /// Creates a block with this part of `entry`: in memory if it fits there or cannot be written,
+    /// and otherwise in a file.
+    fn create_block(&self, entry: &Bytes, part: &Part, queue_bytes: usize) -> Arc<Block> {
         // A slice keeps the whole entry allocated, and only the part is counted.
-        let bytes = match part.range.len() >= entry.len() - entry.len() / 8 {
-            true => entry.slice(part.range.clone()),
-            false => Bytes::copy_from_slice(&entry[part.range.clone()]),
-        };
-        let place = if !self.fits(part, queue_bytes)
-            && let Some(paged) = self.page_out(&bytes)
-        {
-            Place::Paged(paged)
+        let is_most_of_entry = part.range.len() >= entry.len() - entry.len() / 8;
+        let bytes = if is_most_of_entry {
+            entry.slice(part.range.clone())
         } else {
-            let mut held = HeldMemory::new(self.budget.clone());
-            held.set(bytes.len());
-            Place::Memory(bytes, held)
+            Bytes::copy_from_slice(&entry[part.range.clone()])
         };
+
+        let paged = if self.fits_in_memory(part, queue_bytes) {
+            None
+        } else {
+            self.page_out(&bytes)
+        };
+        let storage = match paged {
+            Some(paged) => BlockStorage::Paged(paged),
+            None => {
+                let mut memory = HeldMemory::new(self.budget.clone());
+                memory.set(bytes.len());
+                BlockStorage::Memory(bytes, memory)
+            }
+        };
+
         let block = Block {
-            id: part.id.map(Box::new),
-            place,
+            broadcast: part.id.map(Box::new),
+            storage,
         };
-        if block.id.is_some() {
+        if block.broadcast.is_some() {
             self.broadcast_bytes
                 .fetch_add(block.memory(), Ordering::Relaxed);
         }
         Arc::new(block)
     }
 
+    /// Moves bytes to a file. Returns `None` if that fails, and logs the first failure of a series.
     fn page_out(&self, bytes: &Bytes) -> Option<Paged> {
-        let paged = self.files.write(bytes.clone());
-        if !self.has_warned.swap(paged.is_err(), Ordering::Relaxed)
-            && let Err(error) = &paged
-        {
-            tracing::warn!(%error, "messages of transient queues stay in memory: they cannot be written to a file");
+        match self.files.write(bytes.clone()) {
+            Ok(paged) => {
+                self.has_warned.store(false, Ordering::Relaxed);
+                Some(paged)
+            }
+            Err(error) => {
+                let has_warned = self.has_warned.swap(true, Ordering::Relaxed);
+                if !has_warned {
+                    tracing::warn!(
+                        %error,
+                        "messages of transient queues stay in memory: they cannot be written to a \
+                         file"
+                    );
+                }
+                None
+            }
         }
-        paged.ok()
-    }
-
-    fn broadcasts(&self) -> MutexGuard<'_, FxHashMap<PayloadId, Weak<Block>>> {
-        self.broadcasts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The bytes in memory, the bytes in files, and the number of broadcasts.
@@ -179,7 +205,7 @@ impl Pool {
         (
             self.budget.used(),
             self.files.used(),
-            self.broadcasts().len(),
+            self.broadcasts.lock().len(),
         )
     }
 }
@@ -187,29 +213,36 @@ impl Pool {
 impl Block {
     /// The block's bytes, unless they are paged out.
     pub(super) fn in_memory(&self) -> Option<&Bytes> {
-        match &self.place {
-            Place::Memory(bytes, _) => Some(bytes),
-            Place::Paged(_) => None,
+        match &self.storage {
+            BlockStorage::Memory(bytes, _) => Some(bytes),
+            BlockStorage::Paged(_) => None,
         }
     }
 
-    /// See [`Paged::read`].
+    /// Reads the block. Without `may_wait`, a paged block that is not in the page cache is pending,
+    /// and the kernel fetches it.
     pub(super) fn read(&self, may_wait: bool) -> Poll<io::Result<Bytes>> {
-        match &self.place {
-            Place::Memory(bytes, _) => Poll::Ready(Ok(bytes.clone())),
-            Place::Paged(paged) => paged.read(may_wait),
+        match &self.storage {
+            BlockStorage::Memory(bytes, _) => Poll::Ready(Ok(bytes.clone())),
+            BlockStorage::Paged(paged) => paged.read(may_wait),
         }
     }
 
-    /// The bytes that count for the queue that holds the block.
+    /// The bytes of memory that count for a queue that holds the block. A broadcast counts for
+    /// none.
     pub(super) fn queue_memory(&self) -> usize {
-        if self.id.is_some() { 0 } else { self.memory() }
+        if self.broadcast.is_some() {
+            0
+        } else {
+            self.memory()
+        }
     }
 
+    /// The bytes of the node's budget that the block takes.
     fn memory(&self) -> usize {
-        match &self.place {
-            Place::Memory(_, held) => held.bytes(),
-            Place::Paged(_) => 0,
+        match &self.storage {
+            BlockStorage::Memory(_, memory) => memory.bytes(),
+            BlockStorage::Paged(_) => 0,
         }
     }
 }

@@ -90,7 +90,7 @@ fn outgoing<'a>(
     dead: &DeadLetter,
     payload: &'a Bytes,
 ) -> Option<OutgoingMessage<'a>> {
-    OutgoingMessage::from_dead_letter(name, (dead, route), payload)
+    OutgoingMessage::from_dead_letter(name, dead, route, payload)
 }
 
 fn dead_letter(reason: Reason, time_ms: u64) -> DeadLetter {

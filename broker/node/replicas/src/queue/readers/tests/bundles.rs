@@ -2,6 +2,8 @@
 
 use warren_proto::record::ChunkHead;
 
+use warren_model::message;
+
 use super::*;
 
 impl Log {
@@ -55,8 +57,11 @@ fn a_reader_gets_an_ordinary_sub_entry_in_one_turn_and_waits_for_the_shell_at_a_
     assert_eq!(world.got.len(), 200);
     world.now_ms += 10;
     world.exchange();
-    assert_eq!((world.got.len(), world.readers.awaits_turn()), (200, true));
-    world.readers.begin_turn();
+    assert_eq!(
+        (world.got.len(), world.readers.awaits_slow_turn()),
+        (200, true)
+    );
+    world.readers.begin_slow_turn();
     world.exchange();
     assert_eq!(world.got.len(), 500);
 }
@@ -69,7 +74,7 @@ fn a_large_sub_entry_is_kept_between_turns_only_within_half_of_the_budget() {
         world.readers.budget = Some(budget.clone());
         world.log.append_sub_entries(&[300], 1_000);
         for got in [200, 300] {
-            world.readers.begin_turn();
+            world.readers.begin_slow_turn();
             world.exchange();
             assert_eq!(
                 (world.got.len(), budget.used() > 300_000),

@@ -299,7 +299,9 @@ impl World {
     }
 
     fn run_for(&mut self, ms: u64) {
-        (0..ms / 10).for_each(|_| self.run_after(10));
+        for _ in 0..ms / 10 {
+            self.run_after(10);
+        }
     }
 
     /// Makes `t0` refuse messages beyond this length.
@@ -398,7 +400,9 @@ fn dead_letters_wait_while_their_node_has_no_lease() {
 fn a_costly_dead_letter_is_followed_by_a_pause_however_often_the_queue_is_woken() {
     let mut world = World::new(AT_MOST_ONCE, 3, 16_000, 0);
     for sent in 1..=3 {
-        (0..10).for_each(|_| world.run_after(0));
+        for _ in 0..10 {
+            world.run_after(0);
+        }
         assert_eq!(world.ready(), [sent; TARGETS]);
         if sent == 3 {
             break;
@@ -540,6 +544,8 @@ fn routing_keys_count_as_work_even_if_they_are_replaced() {
     let mut world = World::new(&[("x-dead-letter-routing-key", "t0")], 20, 16_000, 0);
     world.run_after(0);
     assert_eq!(world.ready(), [1, 0, 0, 0, 0, 0]);
-    (1..20).for_each(|_| world.run_after(50));
+    for _ in 1..20 {
+        world.run_after(50);
+    }
     assert_eq!(world.ready(), [20, 0, 0, 0, 0, 0]);
 }

@@ -86,7 +86,9 @@ fn commands_that_read_messages_wait_for_earlier_publishes() {
         let mut pending = PendingBatches::default();
         let busy = Some(1);
         let before: Vec<Bytes> = (1..=3_000).map(|seq| publish(1, seq)).collect();
-        before.iter().for_each(|batch| pending.push(batch.clone()));
+        for batch in before.iter() {
+            pending.push(batch.clone());
+        }
         pending.push(request(&command));
         pending.push(publish(1, 3_001));
         pending.push(settle(3, 1));
@@ -142,7 +144,9 @@ fn a_leader_over_its_budget_discards_the_publishes_of_a_session_that_ends() {
     let mut pending = PendingBatches::default();
     pending.push(publish(2, 1));
     let count = (BUDGET_BYTES / publish(1, 1).len()) as u64 + 1;
-    (1..=count).for_each(|seq| pending.push(publish(1, seq)));
+    for seq in 1..=count {
+        pending.push(publish(1, seq));
+    }
     let end = record::system(&Command::SessionDown(session(1)));
     pending.push(end.clone());
     assert_eq!(pending.take_discarded().count() as u64, count);
@@ -179,10 +183,12 @@ fn settlements_and_incoming_dead_letters_pass_the_throttle() {
     });
     let mut pending = PendingBatches::default();
     let passing = [publish(2, 1), dead_letter.finish(), settle(2, 2)];
-    (1..=20)
+    for batch in (1..=20)
         .map(|seq| publish(1, seq))
         .chain(passing.clone())
         .chain([publish(2, 3)])
-        .for_each(|batch| pending.push(batch));
+    {
+        pending.push(batch);
+    }
     assert_eq!(pending.take(ALL, Some(1_000))[10..], passing);
 }

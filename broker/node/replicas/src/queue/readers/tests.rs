@@ -265,9 +265,9 @@ impl World {
             self.readers.on_resync(&request, &self.log.machine);
             let mut effects = Vec::new();
             self.log.machine.resync(&request, &mut effects);
-            effects
-                .into_iter()
-                .for_each(|effect| effect.add_to(&mut events, Bytes::new()));
+            for effect in effects {
+                effect.add_to(&mut events, Bytes::new());
+            }
         }
         let stalls = |_| is_stalled;
         self.readers
@@ -336,7 +336,9 @@ impl World {
     /// The peer link breaks: messages in transit are lost, except the first `arriving` ones, and
     /// the session is told.
     fn peer_link_breaks(&mut self, arriving: usize) {
-        (0..arriving).for_each(|_| self.arrive());
+        for _ in 0..arriving {
+            self.arrive();
+        }
         self.events.clear();
         self.requests.clear();
         self.client.rewind(self.now_ms);
@@ -362,9 +364,9 @@ impl World {
         };
         let mut effects = Vec::new();
         self.log.machine.entered_leader(&mut effects);
-        effects
-            .into_iter()
-            .for_each(|effect| effect.add_to(&mut events, Bytes::new()));
+        for effect in effects {
+            effect.add_to(&mut events, Bytes::new());
+        }
         self.events.push_back(events);
         if is_announced {
             self.client.rewind(self.now_ms);
@@ -577,9 +579,9 @@ fn messages_before_the_start_time_are_skipped() {
     client.seal(1);
     let effects = world.log.apply(client.next_send().expect("an attach"));
     let mut events = Events::default();
-    effects
-        .into_iter()
-        .for_each(|effect| effect.add_to(&mut events, Bytes::new()));
+    for effect in effects {
+        effect.add_to(&mut events, Bytes::new());
+    }
     client.apply(&events, 1, &mut Vec::new());
     client.finish(&events, 1, &mut Vec::new());
     let request = client
@@ -828,7 +830,9 @@ fn a_session_learns_which_messages_its_filter_has_skipped() {
     };
     for _ in 0..5 {
         let mut batch = BatchWriter::new(PUBLISHER, publisher);
-        (0..100).for_each(|_| batch.publish(&publish));
+        for _ in 0..100 {
+            batch.publish(&publish);
+        }
         world.log.apply(batch.finish());
         publisher += 100;
     }

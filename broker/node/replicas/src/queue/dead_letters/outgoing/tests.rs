@@ -51,8 +51,9 @@ fn payload(
         ..Properties::default()
     };
     let mut hidden = Vec::new();
-    bcc.iter()
-        .for_each(|key| put_short_string(&mut hidden, key.as_bytes()));
+    for key in bcc.iter() {
+        put_short_string(&mut hidden, key.as_bytes());
+    }
     let mut batch = BatchWriter::new(SessionId::default(), 1);
     batch.publish(&Publish {
         exchange: b"x",

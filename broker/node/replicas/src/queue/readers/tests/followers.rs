@@ -12,10 +12,9 @@ fn beside_follower(from: At) -> World {
 
 /// A follower's log that has these entries of the leader's.
 fn follow(leader: &Log, indexes: impl std::ops::RangeBounds<u64>, follower: &mut Log) {
-    leader
-        .entries
-        .range(indexes)
-        .for_each(|(_, (_, payload))| drop(follower.apply(payload.clone())));
+    for (_, (_, payload)) in leader.entries.range(indexes) {
+        let _ = follower.apply(payload.clone());
+    }
 }
 
 #[test]

@@ -59,7 +59,9 @@ fn check(queue: &Entries, index: u64, entry: &Bytes) -> Vec<Bytes> {
 fn what_does_not_fit_into_memory_is_read_from_a_file() {
     let (pool, mut queues) = queues(1, Pool::BUDGET_MAX);
     let queue = &mut queues[0];
-    (1..=100).for_each(|index| queue.insert(index, 0, &batch(index, 100_000, false)));
+    for index in 1..=100 {
+        queue.insert(index, 0, &batch(index, 100_000, false));
+    }
     assert!(
         (1_900_000..=QUEUE_MEMORY_MAX).contains(&queue.memory()),
         "{}",
@@ -100,7 +102,9 @@ fn a_message_for_one_queue_is_not_copied() {
 fn all_queues_have_one_budget_of_which_a_long_queue_leaves_half() {
     let (pool, mut queues) = queues(20, 1_000_000);
     for queue in &mut queues {
-        (0..12).for_each(|index| queue.insert(index, 0, &batch(index, 50_000, false)));
+        for index in 0..12 {
+            queue.insert(index, 0, &batch(index, 50_000, false));
+        }
     }
     assert_eq!(
         [0, 1, 19].map(|at| queues[at].memory()),
@@ -117,7 +121,9 @@ fn a_broadcast_exists_once_in_memory_or_in_a_file_until_its_last_holder_is_gone(
     // Broadcasts get a quarter of the budget, so the second is paged out.
     let (pool, mut queues) = queues(50, 4 * LEN);
     for queue in &mut queues {
-        (1..=2).for_each(|index| queue.insert(index, 0, &batch(index, LEN, true)));
+        for index in 1..=2 {
+            queue.insert(index, 0, &batch(index, LEN, true));
+        }
     }
     let [first, last] = [0, 49].map(|at| check(&queues[at], 1, &batch(1, LEN, true)));
     assert_eq!(first[0].as_ptr(), last[0].as_ptr());
@@ -180,7 +186,7 @@ proptest! {
         std::thread::scope(|scope| {
             for mut queue in queues {
                 scope.spawn(move || {
-                    (1..).zip(entries).for_each(|(index, entry)| queue.insert(index, 0, entry));
+                    for (index, entry) in (1..).zip(entries) { queue.insert(index, 0, entry); }
                     for (index, entry) in (1..).zip(entries) {
                         check(&queue, index, entry);
                         queue.remove(index);

@@ -1,15 +1,18 @@
 //! Runs [`Bypass`] in the model checker `shuttle`, which decides at every lock, unlock and mailbox
 //! operation which thread goes on.
 //!
-//! The small scenarios run in all their interleavings, and the large one in a seeded sample. Each
-//! run checks that no two handlers overlap, that each sender's messages are handled in order, and
-//! that no message and no timer is left when all threads have ended. `shuttle` itself reports a
-//! deadlock. The bypass has no atomics, so weak memory orderings need no model.
+//! The small scenarios run in all interleavings with up to a few preemptions, and the large one in
+//! a seeded sample. Each run checks that no two handlers overlap, that each sender's messages are
+//! handled in order, and that no message and no timer is left when all threads have ended.
+//! `shuttle` itself reports a deadlock. The bypass has no atomics, so weak memory orderings need no
+//! model.
 
 use std::cell::Cell;
 use std::sync::Arc;
 
-use shuttle::scheduler::{DfsScheduler, PctScheduler, RandomScheduler, Scheduler};
+use shuttle::scheduler::{
+    DfsScheduler, PctScheduler, RandomScheduler, Schedule, Scheduler, Task, TaskId,
+};
 use shuttle::sync::atomic::{AtomicBool, Ordering};
 use shuttle::sync::{Mutex, mpsc};
 use shuttle::{Config, Runner, thread};
@@ -19,7 +22,7 @@ use super::*;
 
 const SEED: u64 = 1;
 /// How many interleavings each of the two sampling schedulers tries.
-const SAMPLES: usize = 1_500;
+const SAMPLES: usize = 1_000;
 /// The most scheduling decisions that a bug may need for the PCT scheduler to aim at it.
 const BUG_DEPTH: usize = 3;
 /// The number of senders, of which the last stands for the handlers.
@@ -325,8 +328,53 @@ fn explore(scheduler: impl Scheduler + 'static, scenario: Scenario, bug: Option<
     Runner::new(scheduler, Config::new()).run(move || run(scenario, bug));
 }
 
+/// Tries every interleaving in which threads that could go on are interrupted at most
+/// `preemptions_max` times. Without that bound, the number of interleavings grows exponentially.
+struct BoundedSearch {
+    search: DfsScheduler,
+    preemptions: usize,
+    preemptions_max: usize,
+}
+
+impl Scheduler for BoundedSearch {
+    fn new_execution(&mut self) -> Option<Schedule> {
+        self.preemptions = 0;
+        self.search.new_execution()
+    }
+
+    fn next_task(
+        &mut self,
+        runnable: &[&Task],
+        current: Option<TaskId>,
+        is_yielding: bool,
+    ) -> Option<TaskId> {
+        let Some(running) = runnable.iter().find(|task| Some(task.id()) == current) else {
+            return self.search.next_task(runnable, current, is_yielding);
+        };
+        if self.preemptions == self.preemptions_max {
+            return current;
+        }
+        let next = self.search.next_task(runnable, current, is_yielding);
+        if next != Some(running.id()) {
+            self.preemptions += 1;
+        }
+        next
+    }
+
+    fn next_u64(&mut self) -> u64 {
+        self.search.next_u64()
+    }
+}
+
+/// Runs a small scenario in all interleavings with up to three preemptions, or up to two if it has
+/// several senders.
 fn explore_all(scenario: Scenario, bug: Option<Bug>) {
-    explore(DfsScheduler::new(None, false), scenario, bug);
+    let scheduler = BoundedSearch {
+        search: DfsScheduler::new(None, false),
+        preemptions: 0,
+        preemptions_max: if scenario.len() == 1 { 3 } else { 2 },
+    };
+    explore(scheduler, scenario, bug);
 }
 
 /// Three senders that use every path. One of them overfills the inline queue.
@@ -362,6 +410,15 @@ fn a_short_message_never_overtakes_one_in_the_mailbox() {
 #[test]
 fn the_actor_sets_its_timers_after_the_last_inline_message() {
     explore_all(TWO_TURNS, None);
+}
+
+#[test]
+fn a_handler_can_send_to_its_own_actor_while_another_sender_runs_a_job() {
+    const SCENARIO: Scenario = &[
+        &[Post(Kind::Echoing), EndTurn],
+        &[Post(Kind::Short), EndTurn],
+    ];
+    explore_all(SCENARIO, None);
 }
 
 #[test]

@@ -30,10 +30,10 @@ use warren_directory::mailbox::{Mailbox, MailboxRef, Refused};
 use warren_machines::base::{LogRef, MessageMachine};
 use warren_machines::client::{ChannelId, NackCause, QueueNotice};
 use warren_machines::metadata::arguments::DeadLetterStrategy;
-use warren_machines::metadata::{Catalog, Lease, Purpose, Queue, View};
+use warren_machines::metadata::{Catalog, Purpose, Queue, ReadLease, View};
 use warren_model::exchange::TURN_STEPS_MAX;
 use warren_proto::record::{BatchWriter, Command, Exit, NumberRange, Origin, SessionId};
-use warren_session::session::{Leaders, OutputBacklog, Queues};
+use warren_session::session::{CrashImpact, Leaders, OutputBacklog, Queues};
 
 use self::lanes::{Answer, Lanes, LetterCopy};
 pub use self::outgoing::Revived;
@@ -248,7 +248,7 @@ impl DeadLetterPublisher {
         // Outdated bindings are better than none for dead letters that would end with their node.
         let is_last_chance = self.queue.is_transient()
             && self.directory.is_stopping()
-            && self.view.lease().lost_for_ms() >= Lease::LENGTH_MS_MAX;
+            && self.view.lease().lost_for_ms() >= ReadLease::LENGTH_MS_MAX;
         session.work(&mut Pass {
             queue: &self.queue,
             source,
@@ -321,22 +321,22 @@ impl DeadLetterPublisher {
         let mut notices = Vec::new();
         match event {
             SessionEvent::Events(events) => {
-                if let Some(client) = session.clients.known(events.group) {
+                if let Some(client) = session.clients.existing_client(events.group) {
                     client.apply(&events, now_ms, &mut notices);
                     client.finish(&events, now_ms, &mut notices);
                 }
                 session.on_notices(events.group, notices, now_ms);
             }
             SessionEvent::Leader { group, leader } => {
-                session.leaders.moved(group, leader);
-                if let Some(client) = session.clients.known(group) {
+                session.leaders.set_leader(group, leader);
+                if let Some(client) = session.clients.existing_client(group) {
                     client.rewind(now_ms);
                 }
             }
             SessionEvent::QueueGone { group } => session.on_target_deleted(group, now_ms),
             SessionEvent::QueueCrashed { group } => {
-                let ends_session = session.clients.crashed(group, &mut notices);
-                if ends_session {
+                let impact = session.clients.on_crashed(group, &mut notices);
+                if impact == CrashImpact::SessionMustEnd {
                     session.is_lost = true;
                 }
                 session.on_notices(group, notices, now_ms);
@@ -345,7 +345,7 @@ impl DeadLetterPublisher {
             // vhosts.
             SessionEvent::Deleted(_) => {}
             // The cluster has marked this node as down and ended its sessions.
-            SessionEvent::Close { .. } => session.is_lost = true,
+            SessionEvent::Close { .. } | SessionEvent::Shutdown => session.is_lost = true,
             // Only sessions with channels get direct replies, or subscribe to an inbox.
             SessionEvent::Reply(_)
             | SessionEvent::ReplyQueueStatus { .. }

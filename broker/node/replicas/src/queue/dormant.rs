@@ -205,7 +205,7 @@ impl Dormant {
         for position in 0..self.group.members().len() {
             let member = self.group.members()[position];
             if has_changed(member) || !facts.is_up(member) {
-                self.group.doubt(member);
+                self.group.forget_peer(member);
             }
         }
 
@@ -221,7 +221,7 @@ impl Dormant {
         // An outage must not count as time in which the queue was unused, and a new term starts
         // that time again.
         if queue.settings.expires_ms.is_some() && !facts.reaches_majority(self.group.members()) {
-            self.group.depose(this_node);
+            self.group.forget_leadership_of(this_node);
         }
     }
 
@@ -229,7 +229,7 @@ impl Dormant {
     /// same log.
     pub fn doubted<'a>(&'a self, facts: &'a ClusterFacts<'_>) -> impl Iterator<Item = NodeId> + 'a {
         let members = self.group.members().iter().copied();
-        members.filter(|member| facts.is_up(*member) && !self.group.is_level(*member))
+        members.filter(|member| facts.is_up(*member) && !self.group.has_same_log(*member))
     }
 
     /// The summary of this replica by which a peer finds out whether one of the two is behind.
@@ -376,7 +376,7 @@ impl Dormant {
             return false;
         }
         let members = self.group.members();
-        let must_move = queue.moves().is_some() || !is_same_set(members, queue.wanted());
+        let must_move = queue.move_epoch().is_some() || !is_same_set(members, queue.wanted());
         let can_move = queue
             .wanted()
             .iter()
@@ -396,7 +396,7 @@ impl Dormant {
             let is_better = is_in_maintenance || member == queue.preferred_leader();
             member != this_node
                 && is_better
-                && self.group.is_level(member)
+                && self.group.has_same_log(member)
                 && !facts.avoids_leading(member)
         })
     }
@@ -500,7 +500,7 @@ impl Dormant {
         }
 
         let may_take_over =
-            |voter: &NodeId| listing == Listing::Leader && self.group.is_level(*voter);
+            |voter: &NodeId| listing == Listing::Leader && self.group.has_same_log(*voter);
         let role = if listing == Listing::Leader {
             "leader"
         } else if status.leader.is_some() || facts.reaches_majority(voters) {

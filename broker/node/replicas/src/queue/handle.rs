@@ -415,7 +415,7 @@ impl Handle {
         facts: &ClusterFacts<'_>,
     ) -> bool {
         let io = &environment.io;
-        let is_being_added = queue.moves().is_some() && !queue.founders().contains(&io.node);
+        let is_being_added = queue.move_epoch().is_some() && !queue.founders().contains(&io.node);
         // The leader itself wakes a new replica that it is about to add.
         let waits_for_leader = is_being_added && matches!(io.stored(self.group), Ok(None));
         facts.reaches_majority(queue.replicas()) && !waits_for_leader
@@ -477,7 +477,7 @@ impl Handle {
         let State::Dormant(record, _) = &inner.state else {
             return None;
         };
-        if record.group.is_level(peer) {
+        if record.group.has_same_log(peer) {
             return None;
         }
         Some(record.digest(this_node, &inner.queue))

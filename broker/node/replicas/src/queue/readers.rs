@@ -373,8 +373,7 @@ impl Driver for Readers {
             stream.mark_holes(*index, entry_holes);
         }
         let counts = stream.count_missing(lost, |index| {
-            let (_, payload, _) = log.entry_with_holes(index)?;
-            Some(payload)
+            log.entry_with_holes(index).map(|entry| entry.data)
         });
         log.finish()?;
 

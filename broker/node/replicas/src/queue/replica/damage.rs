@@ -87,10 +87,10 @@ impl QueueReplica {
         self.partial_entries.clear();
         let mut log = LogReader::new(&mut self.shell);
         for &index in damaged {
-            if let Some((_, _, holes)) = log.entry_with_holes(index)
-                && !holes.is_empty()
+            if let Some(entry) = log.entry_with_holes(index)
+                && !entry.holes.is_empty()
             {
-                self.partial_entries.insert(index, holes);
+                self.partial_entries.insert(index, entry.holes);
             }
         }
         log.finish()

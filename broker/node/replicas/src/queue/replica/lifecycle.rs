@@ -125,7 +125,7 @@ impl QueueReplica {
         // sole replica tells the operator that it has begun anew.
         let may_be_empty = !options.may_have_lost_log && queue.placement_epoch() == 0;
         let mut deadline_ms = dormant::NO_DEADLINE;
-        let (group, machine) = io.load((queue.group, founders), machine, options, |core| {
+        let (group, machine) = io.load(queue.group, founders, machine, options, |core| {
             deadline_ms = dormant::deadline_ms(core, facts.now_ms);
             let is_empty = core.status().term == 0;
             (may_be_empty || !is_empty)
@@ -160,7 +160,7 @@ impl QueueReplica {
             && let Some(leader) = record.group.leader()
             && leader != io.node
         {
-            record.group.depose(leader);
+            record.group.forget_leadership_of(leader);
         }
         let beginning =
             Beginning::after_dormancy(&record, &queue, io.node, waking.may_campaign, facts);
@@ -365,7 +365,7 @@ impl QueueReplica {
 
         let queue = &self.queue;
         let is_moving =
-            queue.moves().is_some() || !dormant::is_same_set(core.members(), queue.wanted());
+            queue.move_epoch().is_some() || !dormant::is_same_set(core.members(), queue.wanted());
         if belongs_to_protocol(queue) || queue.is_ended() || is_moving {
             return false;
         }

@@ -74,12 +74,12 @@ impl MessageSource for LogReader<'_> {
     }
 
     fn read(&mut self, at: LogRef) -> Option<Bytes> {
-        let (_, payload, holes) = self.entry_with_holes(at.index)?;
-        let message = payload.get(at.range())?;
+        let Payload { data, holes, .. } = self.entry_with_holes(at.index)?;
+        let message = data.get(at.range())?;
         if record::is_in_hole(&holes, at.range()) {
             return None;
         }
-        Some(payload.slice_ref(message))
+        Some(data.slice_ref(message))
     }
 }
 
@@ -93,12 +93,16 @@ impl StreamLog for LogReader<'_> {
     }
 
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
-        let (time_ms, payload, holes) = self.entry_with_holes(index)?;
+        let Payload {
+            time_ms,
+            data,
+            holes,
+        } = self.entry_with_holes(index)?;
         // The caller reads any message of the entry, so the queue must have removed those that are
         // lost.
         if !holes.is_empty() && self.core.machine().has_messages_in(index, &holes) {
             return None;
         }
-        Some((time_ms, payload))
+        Some((time_ms, data))
     }
 }

@@ -58,7 +58,7 @@ impl QueueReplica {
         let is_placed_by_operator = queue.wish().is_pinned
             || queue.settings.leader_locator == Some(LeaderLocator::Balanced);
         let may_move = !is_placed_by_operator
-            && queue.moves().is_none()
+            && queue.move_epoch().is_none()
             && !self.metadata.view().catalog().is_reconciliation_paused();
         let may_lead = queue.replicas().contains(&node) && !self.avoids_leading(node);
         let is_change = node != self.io.node && node != queue.preferred_leader();
@@ -127,7 +127,7 @@ impl QueueReplica {
             return;
         }
 
-        if let Some(placement_epoch) = self.queue.moves() {
+        if let Some(placement_epoch) = self.queue.move_epoch() {
             if !self.shell.core_mut().is_reconfiguration_durable() {
                 return;
             }

@@ -1,6 +1,6 @@
 //! The actor around a [`SupervisedReplica`]: its mailbox, timers and clock.
 //!
-//! While the mailbox is empty, short messages [bypass] it, and their sender's thread handles them
+//! While the mailbox is empty, short messages bypass it, and their sender's thread handles them
 //! [inline]. So a connection and its queue share a thread, and a follower's append needs only the
 //! threads of the peer link and of the log writer. The replica still gets one message at a time, in
 //! order.

@@ -885,7 +885,9 @@ fn a_reader_skips_a_lost_entry_and_the_other_messages_keep_their_offsets() {
         world.arrive();
         assert_eq!(
             world.got,
-            Vec::from_iter((from..22).filter(|offset| offset / 7 + 1 != index))
+            (from..22)
+                .filter(|offset| offset / 7 + 1 != index)
+                .collect::<Vec<_>>()
         );
     }
 }
@@ -970,7 +972,7 @@ fn expressions_run_only_in_their_turns_and_end_with_their_session() {
     attach(log, readers, "", &[]);
     assert_eq!(
         delivered(log, readers),
-        Vec::from_iter(0..500),
+        (0..500).collect::<Vec<_>>(),
         "another reader does not pay for the filter"
     );
     log.apply(system(&Command::SessionDown(costly)));

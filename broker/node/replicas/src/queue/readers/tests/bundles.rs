@@ -106,7 +106,7 @@ fn chunks_grow_join_entries_and_keep_sub_entries_whole() {
         asked.consumers[0].delivery_max = 10;
         readers.on_resync(&asked, &log.machine);
         let add = |_, payload: Bytes| {
-            chunks.extend(ChunkHead::read(&payload).map(|head| head.first..head.end()))
+            chunks.extend(ChunkHead::read(&payload).map(|head| head.first..head.end()));
         };
         readers.deliver(&mut log, 1, |_| false, add);
         chunks

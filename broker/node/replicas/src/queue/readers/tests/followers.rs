@@ -35,7 +35,7 @@ fn a_follower_delivers_the_backlog_and_the_leader_the_rest() {
     world.flush(false);
     assert_eq!(world.requests[0].delivered_locally, 30);
     world.exchange();
-    assert_eq!(world.got, Vec::from_iter(0..35));
+    assert_eq!(world.got, (0..35).collect::<Vec<_>>());
     assert_eq!(
         (world.readers.delivered, world.client.needs_tick()),
         (5, false)
@@ -76,7 +76,7 @@ fn a_reader_goes_on_at_the_leader_where_the_follower_cannot_read() {
     world.exchange();
     assert_eq!(
         (&world.got, world.readers.delivered),
-        (&Vec::from_iter(0..30), 16)
+        (&(0..30).collect::<Vec<_>>(), 16)
     );
 }
 

@@ -32,9 +32,10 @@ fn batch(number: u64, len: usize, is_broadcast: bool) -> Bytes {
         body: &body,
         ..Publish::default()
     };
-    match is_broadcast {
-        true => batch.broadcast(number, &message),
-        false => batch.publish(&message),
+    if is_broadcast {
+        batch.broadcast(number, &message)
+    } else {
+        batch.publish(&message)
     }
     batch.finish()
 }

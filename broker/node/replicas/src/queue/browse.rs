@@ -103,7 +103,7 @@ pub(super) fn read_stream_part(log: &mut dyn StreamLog, from: BrowseFrom) -> Bro
 
             let skipped = first_wanted.saturating_sub(span_offset) as u32;
             let messages = bundle::messages(span.payload(&entry), skipped, usize::MAX);
-            for (nth, payload, cost) in messages {
+            for bundle::UnbundledMessage { nth, payload, cost } in messages {
                 let number = span_offset + u64::from(nth);
                 if is_full(&part, bytes) {
                     part.next = Some(number);

@@ -864,7 +864,7 @@ impl QueueReplica {
     /// Queues one batch for the next log entry, unless it is a read, a copy or outdated.
     fn accept_batch(&mut self, batch: Bytes, now_ms: u64) {
         // Drop a late batch from an ended process: it would create a session that nobody ends.
-        let (session, _) = record::peek(&batch);
+        let session = record::peek(&batch).session;
         if self.directory.has_ended(session) {
             return;
         }

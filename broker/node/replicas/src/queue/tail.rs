@@ -61,8 +61,8 @@ impl Tail {
             .map(|(offset, len)| batches.slice(offset as usize..(offset + len) as usize));
         let messages =
             payloads.flat_map(|payload| bundle::messages(payload, 0, SUB_ENTRY_BYTES_MAX));
-        for (_, message, _) in messages.take(sampler.allowed_samples(now_ms)) {
-            sampler.push(&message, now_ms);
+        for message in messages.take(sampler.allowed_samples(now_ms)) {
+            sampler.push(&message.payload, now_ms);
         }
     }
 

@@ -365,7 +365,7 @@ impl TransientQueue {
     /// Applies a session's batch as the next entry.
     fn apply_batch(&mut self, batch: Bytes, now_ms: u64) {
         // Drop a late batch from an ended process: it would create a session that nobody ends.
-        let (session, _) = record::peek(&batch);
+        let session = record::peek(&batch).session;
         if self.directory.has_ended(session) {
             return;
         }
@@ -567,7 +567,7 @@ fn must_wait(entries: &Entries, inbox: Option<&dyn FanOut>, batch: &[u8]) -> boo
     if !inbox.is_busy() {
         return false;
     }
-    let (_, publishes) = record::peek(batch);
+    let publishes = record::peek(batch).publishes;
     publishes > 0
 }
 

@@ -131,7 +131,7 @@ impl Router<'_> {
         let mut input = RoutingInput {
             routing_keys: &keys,
             headers: headers.as_ref(),
-            properties: &outgoing.message.published(self.payload),
+            properties: &outgoing.message.published_properties(self.payload),
             draw: pseudo_random(self.queue.group, self.origin.id),
             work: Work::default(),
             node: self.node,

@@ -26,7 +26,7 @@ use warren_proto::node::{Digests, node_message::Kind};
 
 use crate::queue::dormant::{ClusterFacts, Urgency};
 use crate::queue::environment::Environment;
-use crate::queue::handle::{HandleStatus, Handle, SweepEvent};
+use crate::queue::handle::{Handle, HandleStatus, SweepEvent};
 
 pub mod actor;
 
@@ -298,8 +298,7 @@ impl Sweep {
             let Some(handle) = self.handles.get(&digest.group) else {
                 continue;
             };
-            if let Some(answer) =
-                handle.compare(this_node, peer, digest, message.is_answer, facts)
+            if let Some(answer) = handle.compare(this_node, peer, digest, message.is_answer, facts)
             {
                 answers.push(answer);
             }
@@ -415,7 +414,11 @@ impl Sweep {
     /// Returns the urgency of its chore if it must be woken.
     fn visit(&mut self, group: GroupId, facts: &ClusterFacts<'_>) -> Option<Urgency> {
         let found = self.handles.get(&group)?.visit(&self.environment, facts);
-        set_membership(&mut self.unopened, group, matches!(found, HandleStatus::Unopened));
+        set_membership(
+            &mut self.unopened,
+            group,
+            matches!(found, HandleStatus::Unopened),
+        );
         let (chore, record) = match found {
             HandleStatus::Asleep { chore, record } => (chore, record),
             HandleStatus::Gone => {

@@ -99,8 +99,8 @@ impl Admin {
             .info
             .protocols
             .kinds
-            .of(queue)
-            .map_err(Failure::invalid)?;
+            .for_queue(queue)
+            .map_err(|error| Failure::invalid(error.to_string()))?;
         self.io.check_snapshot(group, kind.new_machine(queue, &self.directory)).map_err(|error| {
             let type_name = queue.kind.name();
             Failure::invalid(format!(

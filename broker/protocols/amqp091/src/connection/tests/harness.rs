@@ -358,7 +358,7 @@ impl Broker {
                 }
                 metadata::Effect::QueueDeclared(queue) => {
                     let log = Log {
-                        machine: QueueMachine::new(queue::declared(&queue)),
+                        machine: QueueMachine::new(queue::declared_config(&queue)),
                         entries: BTreeMap::new(),
                     };
                     self.queues.insert(queue.group, log);

@@ -33,9 +33,9 @@ fn batch(number: u64, len: usize, is_broadcast: bool) -> Bytes {
         ..Publish::default()
     };
     if is_broadcast {
-        batch.broadcast(number, &message)
+        batch.broadcast(number, &message);
     } else {
-        batch.publish(&message)
+        batch.publish(&message);
     }
     batch.finish()
 }

@@ -46,8 +46,6 @@ SUITES=("${QUICK[@]}" "${LONG[@]}" clients strict image logins mqtt oracle migra
 # The suites that wait for timers and disks, and those that need the machine for themselves.
 WAITING=(chaos hostile durability operations interop)
 ALONE=(strict image upgrade soak)
-# The modules of tests/durability that make the suite `durability`. All others are `operations`.
-DURABILITY=(amqp10 broadcasts consumers dead_letters delays dormancy drill kills liveness members minority mqtt nodes releases stomp stream_protocol streams transactions)
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
 [ "${1:-}" != fresh ] || exec "$TOP/tests/install/fresh.sh" "${@:2}"
@@ -153,8 +151,8 @@ build_tests() {
   for suite in "${wanted[@]}"; do
     case $suite in
       unit | fuzz) is_in --tests "${targets[@]}" || targets+=(--tests) ;;
-      simulation | conformance | durability | chaos) targets+=(--test "$suite") ;;
-      operations | upgrade) targets+=(--test durability) ;;
+      simulation | conformance | durability | operations | chaos) targets+=(--test "$suite") ;;
+      upgrade) targets+=(--test operations) ;;
       seeds | mutations) targets+=(--test simulation) ;;
       single) targets+=(--test conformance) ;;
     esac
@@ -177,12 +175,12 @@ unit() {
 simulation() { nice cargo test --workspace --test simulation -- --skip every_injected_bug; }
 mutations() { nice cargo test --workspace --test simulation -- every_injected_bug; }
 conformance() { test_binary conformance; }
-durability() { test_binary durability -- "${DURABILITY[@]/%/::}"; }
-operations() { local modules=("${DURABILITY[@]/%/::}"); test_binary durability -- "${modules[@]/#/--skip=}"; }
+durability() { test_binary durability; }
+operations() { test_binary operations; }
 upgrade() {
   WARREN_TEST_PREVIOUS=$(tests/releases/build.sh)
   export WARREN_TEST_PREVIOUS
-  test_binary durability -- upgrades:: --nocapture
+  test_binary operations -- upgrades:: --nocapture
 }
 single() { WARREN_NODES=1 conformance; }
 

@@ -441,6 +441,18 @@ fn links_in_the_documents_lead_somewhere() {
         "deploy/examples",
         "deploy/guide",
         "tests",
+        "tests/bench",
+        "tests/compatibility",
+        "tests/conformance",
+        "tests/console",
+        "tests/durability",
+        "tests/hostile",
+        "tests/image",
+        "tests/interop",
+        "tests/operations",
+        "tests/oracle",
+        "tests/simulation",
+        "tests/support",
     ] {
         let folder = broker().join("..").join(folder);
         let files = std::fs::read_dir(&folder)

@@ -1,5 +1,5 @@
-//! AMQP 1.0, frame by frame. What needs alarms, dead nodes or special options is in the durability
-//! suite.
+//! AMQP 1.0, frame by frame. What needs alarms, dead nodes or special options is in the suites
+//! `durability` and `operations`.
 
 mod connections;
 mod consuming;

@@ -2,7 +2,7 @@
 //! `x-federation-upstream`.
 //!
 //! Virtual hosts stand in for other brokers. A bridge reaches one through a local URI, which has no
-//! host, or through a remote URI that names the cluster's own addresses. The durability suite links
+//! host, or through a remote URI that names the cluster's own addresses. The operations suite links
 //! separate clusters.
 
 use std::io::{Read as _, Write as _};

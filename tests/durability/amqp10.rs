@@ -7,9 +7,8 @@ use warren_tests::amqp::wire::{self, Table};
 use warren_tests::amqp10::*;
 use warren_tests::cluster::Cluster;
 use warren_tests::load::{cluster_with, declare};
+use warren_tests::operator::ctl;
 use warren_tests::{map, of};
-
-use crate::members::ctl;
 
 const QUEUES: [(&str, &str); 3] = [
     ("quorum", "quorum"),

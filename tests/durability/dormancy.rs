@@ -8,15 +8,14 @@ use warren_tests::amqp::Client;
 use warren_tests::amqp::shorthand::{consume, drain, durable, fill, until_ready, with};
 use warren_tests::amqp::wire::{Table, Value};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
-
-use crate::counts::{await_fields, metrics_address, spawn};
+use warren_tests::http::{await_fields, metrics_address, spawn_with_http};
 
 /// More than a step of the sweep opens, and than a session uses at a time.
 const QUEUES: usize = 300;
 
 fn start() -> Cluster {
     let mut cluster = Cluster::prepare(&[("WARREN_LIMITS_IDLE_REPLICAS_MAX", "0")]);
-    (0..NODES).for_each(|node| spawn(&mut cluster, node));
+    (0..NODES).for_each(|node| spawn_with_http(&mut cluster, node));
     cluster.await_healthy();
     cluster
 }
@@ -88,7 +87,7 @@ fn await_listed(cluster: &Cluster, node: usize) {
 fn wipe(cluster: &mut Cluster, node: usize) {
     cluster.kill(node);
     std::fs::remove_dir_all(cluster.data(node)).expect("the node has a data directory");
-    spawn(cluster, node);
+    spawn_with_http(cluster, node);
     cluster.await_ready(node);
 }
 
@@ -128,7 +127,7 @@ fn failures_and_listings_wake_no_queue_and_an_empty_disk_gets_them_all() {
             .is_err(),
         "two nodes are left"
     );
-    spawn(&mut cluster, 0);
+    spawn_with_http(&mut cluster, 0);
     cluster.await_ready(0);
     await_dormant(&cluster, &[0, 1, 2], QUEUES);
     await_listed(&cluster, 0);

@@ -6,44 +6,10 @@ use serde_json::Value;
 use warren_tests::amqp::fallible::Connection;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{Load, cluster_with};
+use warren_tests::operator::{await_voters, ctl};
 
 const PROGRESS: u64 = 100;
 const QUEUES: [(&str, &str); 2] = [("members.classic", "classic"), ("members.quorum", "quorum")];
-/// Timeout in seconds for commands that wait for queues to move.
-const MOVES_S: u64 = 40;
-
-/// The node names of a queue's voters.
-fn voters(cluster: &Cluster, asked: usize, queue: &str) -> Result<Vec<String>, String> {
-    let rows = cluster.rows(asked, &["quorum_status", queue])?;
-    let voter = |row: &&Value| row["Membership"] == "voter";
-    let mut names: Vec<String> = rows
-        .iter()
-        .filter(voter)
-        .filter_map(|row| row["Node Name"].as_str().map(str::to_owned))
-        .collect();
-    names.sort();
-    Ok(names)
-}
-
-#[track_caller]
-pub(crate) fn await_voters(cluster: &Cluster, asked: usize, queue: &str, nodes: &[usize]) {
-    let expected: Vec<String> = nodes.iter().map(|node| name(*node)).collect();
-    await_some(
-        &format!("{queue} has replicas on {expected:?}"),
-        PATIENCE,
-        || match voters(cluster, asked, queue)? {
-            found if found == expected => Ok(()),
-            found => Err(format!("{found:?}")),
-        },
-    );
-}
-
-#[track_caller]
-pub(crate) fn ctl(cluster: &Cluster, node: usize, arguments: &[&str]) -> String {
-    cluster
-        .ctl_within(node, MOVES_S, arguments)
-        .unwrap_or_else(|error| panic!("{arguments:?}: {error}"))
-}
 
 #[test]
 fn queues_leave_each_node_and_return_under_load() {

@@ -2,30 +2,18 @@
 //! clients use every login.
 
 use warren_tests::amqp::Socket;
-use warren_tests::cluster::{Cluster, PATIENCE, await_some};
+use warren_tests::certificates::configure_certificate_logins;
+use warren_tests::cluster::{ALONE, Cluster, PATIENCE, await_some, cluster_of_one};
 use warren_tests::mqtt::{
-    Client, Code, Connect, Packet, Properties, Publish, Version, clean, message, persistent, text,
+    Client, Code, Connect, Packet, Properties, Publish, Version, clean, connect, message,
+    persistent, text,
 };
+use warren_tests::operator::ctl;
 use warren_tests::program::{own, warren};
 use warren_tests::script::{Scripted, script};
 use warren_tests::tokens::{EVERYTHING, Key, claims, now_s};
 
-use crate::backup::{ALONE, cluster_of_one};
 use crate::drill::{Running, assert_good};
-use crate::members::ctl;
-
-/// Connects as a device does, which tries again while the cluster is unavailable.
-#[track_caller]
-pub(crate) fn connect(cluster: &Cluster, node: usize, connect: &Connect) -> Client {
-    await_some(
-        &format!("{} is let in", connect.client_id),
-        PATIENCE,
-        || match Client::attempt(&cluster.mqtt_address(node), connect) {
-            Err(Some(Code::UNAVAILABLE)) => Err("the cluster is unavailable".to_owned()),
-            other => Ok(other.expect("the login is valid")),
-        },
-    )
-}
 
 /// Adds a will with QoS 2 whose payload is the client id.
 fn with_will(connect: Connect, delay_s: u32) -> Connect {
@@ -370,7 +358,7 @@ fn a_fleet_changes_the_metadata_less_often_than_it_has_devices() {
 fn a_certificate_and_a_token_log_in_and_the_token_expires() {
     let mut cluster = Cluster::prepare(&[("WARREN_AUTH_BACKENDS", "oauth2,internal")]);
     cluster.prepare_single();
-    let authority = crate::tls::configure_certificate_logins(&cluster, "mqtt", "guest");
+    let authority = configure_certificate_logins(&cluster, "mqtt", "guest");
     let key = Key::new("k", "ES256");
     let keys = format!("inline_keys = '{{\"k\": {}}}'", key.jwk());
     cluster.configure(

@@ -5,46 +5,12 @@ use std::fs;
 use warren_tests::amqp::fallible::Connection;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
 use warren_tests::load::{Load, cluster_with};
-
-use crate::members::{await_voters, ctl};
+use warren_tests::operator::{await_members, await_voters, ctl, refused};
 
 const PROGRESS: u64 = 100;
 const QUEUES: [(&str, &str); 2] = [("nodes.classic", "classic"), ("nodes.quorum", "quorum")];
 /// Index of the first node that joins later.
 const NEW: usize = 3;
-
-/// Runs an operator command that must be refused with the given reason.
-#[track_caller]
-pub(crate) fn refused(cluster: &Cluster, node: usize, arguments: &[&str], reason: &str) {
-    let error = cluster.ctl(node, arguments).expect_err("it cannot be");
-    assert!(error.contains(reason), "{arguments:?}: {error}");
-}
-
-/// Waits until every member reports exactly the expected membership.
-#[track_caller]
-pub(crate) fn await_members(cluster: &Cluster) {
-    let mut expected: Vec<String> = cluster.members().iter().map(|node| name(*node)).collect();
-    expected.sort();
-    for node in cluster.members() {
-        await_some(
-            &format!("{} knows {expected:?}", name(*node)),
-            PATIENCE,
-            || {
-                let rows = cluster.rows(*node, &["cluster_status"])?;
-                let names = |key: &str| -> Vec<String> {
-                    let all = rows[0][key].as_array().into_iter().flatten();
-                    all.filter_map(|name| name.as_str().map(str::to_owned))
-                        .collect()
-                };
-                if names("disk_nodes") == expected && names("running_nodes") == expected {
-                    Ok(())
-                } else {
-                    Err(rows[0].to_string())
-                }
-            },
-        );
-    }
-}
 
 #[test]
 fn a_fourth_node_joins_under_load_and_carries_queues() {

@@ -5,22 +5,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use warren_tests::cluster::{Cluster, NODES};
+use warren_tests::cluster::{ALONE, Cluster, NODES, cluster_of_one};
+use warren_tests::operator::ctl;
 use warren_tests::program::TOP;
-
-use self::sample::{Origin, Sample};
-use crate::backup::{ALONE, cluster_of_one};
-use crate::members::ctl;
-use crate::upgrades::{add_two_and_hold, declare_ordered};
-
-pub(crate) mod sample;
+use warren_tests::sample::{self, Origin, Sample, VHOSTS, add_two_and_hold, declare_ordered};
 
 /// In a release's directory: the data of three nodes that were killed, a backup, and their
 /// definitions.
 const ARCHIVE: &str = "sample.tar.gz";
-/// The virtual host whose state is in snapshots, and the one whose state is in the entries after
-/// them.
-const VHOSTS: [&str; 2] = ["compacted", "logged"];
 
 fn archives() -> Vec<PathBuf> {
     let releases = fs::read_dir(Path::new(TOP).join("tests/releases")).expect("the tree has it");

@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::net::Shutdown;
 
 use warren_tests::amqp::{PATIENCE, Socket};
+use warren_tests::certificates::configure_certificate_logins;
 use warren_tests::cluster::{Cluster, await_some};
 use warren_tests::stomp::{Client, Frame, encode};
 
@@ -189,7 +190,7 @@ fn the_options_are_obeyed() {
 fn a_certificate_logs_in_only_the_user_that_it_names() {
     let mut cluster = Cluster::prepare(&[]);
     cluster.prepare_single();
-    let authority = crate::tls::configure_certificate_logins(&cluster, "stomp", "ann");
+    let authority = configure_certificate_logins(&cluster, "stomp", "ann");
     cluster.start_node(0);
     ctl(&cluster, "add_user ann secret");
     ctl(&cluster, "set_permissions ann .* .* .*");

@@ -4,10 +4,9 @@
 use warren_tests::amqp::shorthand::{bind, consume, exchange, fill, prefetch, quorum};
 use warren_tests::amqp::wire::Table;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
+use warren_tests::http::{ask, get, metrics_address, spawn_with_http};
 use warren_tests::stream::{At, Client, Code, Incoming, Reader, Writer, client, key};
 
-use crate::counts::{get, metrics_address, spawn};
-use crate::http_rules::ask;
 use crate::stomp::{await_rows, ctl};
 
 const STREAM: &str = "log";
@@ -28,7 +27,7 @@ fn start_with(options: &[(&str, &str)]) -> Cluster {
             &format!("listen = [{:?}]", cluster.stream_address(node)),
         )
     });
-    (0..NODES).for_each(|node| spawn(&mut cluster, node));
+    (0..NODES).for_each(|node| spawn_with_http(&mut cluster, node));
     cluster.await_healthy();
     connect(&cluster, 0).create(STREAM);
     cluster

@@ -12,7 +12,7 @@ The exit status is 0 only if all ran and passed. Case n speaks to node n first a
 --ctl is the operator's command line, such as "warren ctl --node 127.0.0.1:7101"; WARREN_TEST_CTL also sets it.
 WARREN_TEST_NODES is a command that takes `kill N` and `start N`, for cases that kill nodes: deploy/cluster.sh.
 The programs of deploy/examples call that script themselves, and need its WARREN_CLUSTER_DIR and WARREN_BIN.
---dashboards or WARREN_TEST_DASHBOARDS names copies of RabbitMQ's dashboards and alert rules: see tests/README.md.
+--dashboards or WARREN_TEST_DASHBOARDS names copies of RabbitMQ's dashboards and alert rules: see README.md here.
 """
 
 import argparse

@@ -6,6 +6,8 @@ use std::process::Command;
 
 use openssl::ssl::{Ssl, SslContext, SslFiletype, SslMethod, SslVerifyMode};
 
+use crate::cluster::Cluster;
+
 const CONFIGURATION: &str = "[ca]\ndefault_ca=own\n[own]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=9\n\
     unique_subject=no\n[leaf]\nsubjectAltName=IP:127.0.0.1\n[authority]\nbasicConstraints=CA:TRUE\n\
     [end]\nbasicConstraints=CA:FALSE\n[server]\nextendedKeyUsage=serverAuth\n\
@@ -109,4 +111,37 @@ impl Authority {
         }
         Ssl::new(&context.build()).expect("a session")
     }
+}
+
+/// The configuration lines that name the certificate `label`, its key and the root. The name of
+/// each option begins with `prefix`.
+pub fn tls_options(authority: &Authority, prefix: &str, label: &str) -> String {
+    format!(
+        "{prefix}cert_file = {:?}\n{prefix}key_file = {:?}\n{prefix}ca_file = {:?}",
+        authority.file(&format!("{label}.pem")),
+        authority.file(&format!("{label}.key")),
+        authority.file("ca.pem"),
+    )
+}
+
+/// Gives node 0 a TLS port for a protocol, with logins by certificate. The certificate `known`
+/// names `user`, and `unknown` no user.
+pub fn configure_certificate_logins(cluster: &Cluster, protocol: &str, user: &str) -> Authority {
+    let authority = Authority::new(cluster.path(0).join("tls"));
+    for (label, name) in [("node", "node"), ("known", user), ("unknown", "nobody")] {
+        authority.issue(label, name);
+    }
+    let files = tls_options(&authority, "", "node");
+    cluster.configure(
+        0,
+        "tls",
+        &format!("{files}\nverify_peer = true\ncert_login_from = 'common_name'"),
+    );
+    let listener = format!("tls_listen = [{:?}]", cluster.tls_address(0));
+    cluster.configure(
+        0,
+        protocol,
+        &format!("{listener}\ncert_login = true\nallow_anonymous = false"),
+    );
+    authority
 }

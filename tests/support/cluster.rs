@@ -30,6 +30,8 @@ use crate::warnings::assert_no_false_alarm;
 pub const NODES: usize = 3;
 /// Maximum number of nodes; those beyond [`NODES`] join later.
 pub const SLOTS: usize = 5;
+/// The only node of a [`cluster_of_one`]. None of the [`NODES`] initial nodes has its name.
+pub const ALONE: usize = 3;
 /// Timeout for anything that is expected to happen.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 /// Timeout for a `warren ctl` call, in seconds.
@@ -777,6 +779,16 @@ impl Drop for Cluster {
             );
         }
     }
+}
+
+/// Starts a cluster whose only node is [`ALONE`], and waits until it serves clients.
+pub fn cluster_of_one() -> Cluster {
+    let mut cluster = Cluster::prepare(&[]);
+    cluster.has_members(&[]);
+    cluster.prepare_new(ALONE);
+    cluster.has_members(&[ALONE]);
+    cluster.start_node(ALONE);
+    cluster
 }
 
 /// A node's name in its configuration.

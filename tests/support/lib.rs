@@ -1,14 +1,17 @@
-//! The harness for tests against real processes: AMQP, MQTT and STOMP clients, clusters, and a load
-//! that accounts for every message.
+//! The harness for tests against real processes: clients for each protocol, clusters, operators'
+//! commands, and a load that accounts for every message. `README.md` beside this file has a map.
 
 pub mod amqp;
 pub mod amqp10;
 pub mod brokers;
 pub mod certificates;
 pub mod cluster;
+pub mod http;
 pub mod load;
 pub mod mqtt;
+pub mod operator;
 pub mod program;
+pub mod sample;
 pub mod script;
 pub mod stomp;
 pub mod stream;

@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 pub use warren_mqtt::codec::{Code, Connect, Options, Packet, Properties, Publish, Qos, Version};
 
 use crate::amqp::{Input, PATIENCE, Socket};
+use crate::cluster::{self, Cluster, await_some};
 
 /// The three qualities of service, by their numbers.
 pub const QOS: [Qos; 3] = [Qos::AtMostOnce, Qos::AtLeastOnce, Qos::ExactlyOnce];
@@ -335,4 +336,17 @@ impl Client {
         self.send(Packet::Disconnect(Code::SUCCESS, Properties::default()));
         assert_eq!(self.ended(), None);
     }
+}
+
+/// Connects to a node as a device does: it tries again while the cluster is unavailable.
+#[track_caller]
+pub fn connect(cluster: &Cluster, node: usize, connect: &Connect) -> Client {
+    await_some(
+        &format!("{} is let in", connect.client_id),
+        cluster::PATIENCE,
+        || match Client::attempt(&cluster.mqtt_address(node), connect) {
+            Err(Some(Code::UNAVAILABLE)) => Err("the cluster is unavailable".to_owned()),
+            other => Ok(other.expect("the login is valid")),
+        },
+    )
 }

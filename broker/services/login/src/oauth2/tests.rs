@@ -1,4 +1,4 @@
-//! Claims and keys. `tests/durability/oauth2.rs` has signatures and providers.
+//! Claims and keys. `tests/operations/oauth2.rs` has signatures and providers.
 
 use serde_json::json;
 use warren_machines::auth::Rights;

@@ -1,5 +1,5 @@
 //! Checks the history that publishers and consumers observed against the delivery guarantees.
-//! `--check` and the durability suite both use it.
+//! `--check` and the test suites with real nodes use it.
 //!
 //! The checker is a pure function of a finished run's records. A `Sending` is one publish attempt;
 //! retrying an unconfirmed message creates another one. The rules:

@@ -1,10 +1,9 @@
 //! What `rabbitmq.conf` says about the HTTP API and the metrics is obeyed.
 
 use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 
-use warren_tests::cluster::{Cluster, PATIENCE, await_some};
+use warren_tests::cluster::Cluster;
+use warren_tests::http::{GUEST, ask};
 
 const CONF: &str = "management.cors.allow_origins.1 = https://board
     management.hsts.policy = max-age=9
@@ -17,24 +16,8 @@ const CONF: &str = "management.cors.allow_origins.1 = https://board
     prometheus.path = /figures
     prometheus.authentication.enabled = true
     management.oauth_response_type = token";
-pub(crate) const GUEST: &str = "authorization: Basic Z3Vlc3Q6Z3Vlc3Q=";
 /// The user `a` with the password `b`, who is a policymaker in `/`.
 const TENANT: &str = "authorization: Basic YTpi";
-
-pub(crate) fn ask(address: &str, request: &str, header: &str, body: &str) -> String {
-    let connect = || TcpStream::connect(address).map_err(|error| error.to_string());
-    let mut stream = await_some("HTTP is served", PATIENCE, connect);
-    let mut answer = String::new();
-    let len = body.len();
-    let text = format!(
-        "{request} HTTP/1.1\r\nconnection: close\r\ncontent-length: {len}\r\n{header}\r\n\r\n{body}"
-    );
-    stream
-        .write_all(text.as_bytes())
-        .and_then(|()| stream.read_to_string(&mut answer))
-        .expect("an answer");
-    answer
-}
 
 #[test]
 fn restrictions_hold_or_stop_the_node() {

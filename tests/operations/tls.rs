@@ -8,44 +8,8 @@ use warren_tests::amqp::fallible::{Connection, End};
 use warren_tests::amqp::wire::Table;
 use warren_tests::amqp::{self, Client, Input, Login, PROTOCOL_HEADER, Socket};
 use warren_tests::amqp10;
-use warren_tests::certificates::Authority;
+use warren_tests::certificates::{Authority, tls_options};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
-
-/// The configuration lines for the certificate, key and CA files.
-fn files(authority: &Authority, prefix: &str, label: &str) -> String {
-    format!(
-        "{prefix}cert_file = {:?}\n{prefix}key_file = {:?}\n{prefix}ca_file = {:?}",
-        authority.file(&format!("{label}.pem")),
-        authority.file(&format!("{label}.key")),
-        authority.file("ca.pem"),
-    )
-}
-
-/// Gives node 0 a TLS port for a protocol, with logins by certificate. The certificate `known`
-/// names `user`, and `unknown` no user.
-pub(crate) fn configure_certificate_logins(
-    cluster: &Cluster,
-    protocol: &str,
-    user: &str,
-) -> Authority {
-    let authority = Authority::new(cluster.path(0).join("tls"));
-    for (label, name) in [("node", "node"), ("known", user), ("unknown", "nobody")] {
-        authority.issue(label, name);
-    }
-    let files = files(&authority, "", "node");
-    cluster.configure(
-        0,
-        "tls",
-        &format!("{files}\nverify_peer = true\ncert_login_from = 'common_name'"),
-    );
-    let listener = format!("tls_listen = [{:?}]", cluster.tls_address(0));
-    cluster.configure(
-        0,
-        protocol,
-        &format!("{listener}\ncert_login = true\nallow_anonymous = false"),
-    );
-    authority
-}
 
 /// Connects to a node's TLS port.
 fn dial(cluster: &Cluster, node: usize, tls: Ssl) -> Socket {
@@ -86,8 +50,8 @@ fn certificates_log_clients_in_and_are_reloaded_and_invalid_ones_are_reported() 
     authority.issue("peers", "peers");
     authority.issue("client", "guest");
     for node in 0..NODES {
-        cluster.configure(node, "cluster", &files(&authority, "tls_", "peers"));
-        let mut keys = files(&authority, "", "node");
+        cluster.configure(node, "cluster", &tls_options(&authority, "tls_", "peers"));
+        let mut keys = tls_options(&authority, "", "node");
         keys += &format!(
             "\nlisten = [{:?}]\nverify_peer = true\n",
             cluster.tls_address(node)
@@ -235,7 +199,7 @@ fn all_listeners_share_the_connection_limit_and_a_subject_alternative_name_logs_
     // The certificate's subject alternative name is the IP address.
     authority.issue("client", "nobody");
     for node in 0..NODES {
-        let mut keys = files(&authority, "", "node");
+        let mut keys = tls_options(&authority, "", "node");
         keys += &format!(
             "\nlisten = [{:?}]\nverify_peer = true\n",
             cluster.tls_address(node)

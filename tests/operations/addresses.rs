@@ -2,8 +2,7 @@
 
 use warren_tests::amqp::{Login, Socket, plain};
 use warren_tests::cluster::{Cluster, NODES};
-
-use crate::members::ctl;
+use warren_tests::operator::ctl;
 
 #[test]
 fn a_node_that_has_joined_comes_back_at_another_address() {

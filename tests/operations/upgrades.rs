@@ -7,16 +7,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use warren_tests::amqp::method::BasicNack;
-use warren_tests::amqp::shorthand::{counts, fill, with};
+use warren_tests::amqp::shorthand::{fill, with};
 use warren_tests::amqp::wire::Table;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{Load, declare};
+use warren_tests::operator::ctl;
 use warren_tests::program::warren;
+use warren_tests::sample::{self, Origin, Sample, add_two_and_hold, declare_ordered};
 use warren_tests::{stomp, stream};
-
-use crate::members::ctl;
-use crate::releases::sample::{self, Origin, Sample};
 
 const QUEUES: [&str; 2] = ["quorum", "classic"];
 const VHOST: &str = "sample";
@@ -66,39 +64,6 @@ fn replace(cluster: &mut Cluster, load: &Load, node: usize, release: Release) {
 
 fn has_switched(cluster: &Cluster, node: usize) -> bool {
     !ctl(cluster, node, &["list_feature_flags"]).contains("disabled")
-}
-
-/// Declares a queue whose messages are all in one message group. The error is the text of the
-/// refusal.
-pub(crate) fn declare_ordered(cluster: &Cluster, node: usize, queue: &str) -> Result<(), String> {
-    let mut client = cluster.login(node).connect();
-    let channel = client.channel();
-    let arguments = Table::from([("x-message-group-by", "routing-key")]);
-    client
-        .try_call(channel, &with(queue, "quorum", arguments))
-        .map(drop)
-        .map_err(|closed| closed.text)
-}
-
-/// Publishes two messages to that queue. Returns how many a client can then hold at once; they go
-/// back to the queue.
-pub(crate) fn add_two_and_hold(cluster: &Cluster, node: usize, queue: &str) -> usize {
-    let mut client = cluster.login(node).connect();
-    fill(&mut client, queue, &["1", "2"]);
-    let channel = client.channel();
-    let held = std::iter::from_fn(|| client.get(channel, queue, false)).count();
-    client.send(
-        channel,
-        &BasicNack {
-            delivery_tag: 0,
-            multiple: true,
-            requeue: true,
-        },
-    );
-    // The answer comes after the settlement is committed.
-    counts(&mut client, channel, queue);
-    client.close();
-    held
 }
 
 /// Has a message pass a queue that the node `behind` leads, which also lists the connection.

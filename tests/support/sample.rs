@@ -6,19 +6,22 @@
 //! it.
 
 use serde_json::{Value as Json, json};
-use warren_tests::amqp::method::{BasicConsume, BasicReject, ExchangeDeclare};
-use warren_tests::amqp::shorthand::{
+
+use crate::amqp::method::{BasicConsume, BasicNack, BasicReject, ExchangeDeclare};
+use crate::amqp::shorthand::{
     ack, bind, consume, counts, drain, durable, exchange, exclusive, fill, prefetch, until_ready,
     with,
 };
-use warren_tests::amqp::wire::{Properties, Table, Value};
-use warren_tests::amqp::{Client, Login};
-use warren_tests::cluster::{Cluster, PATIENCE, await_some};
-use warren_tests::mqtt::{self, Code, Connect, Packet, Publish, message, text};
-use warren_tests::{amqp10, of};
+use crate::amqp::wire::{Properties, Table, Value};
+use crate::amqp::{Client, Login};
+use crate::cluster::{Cluster, PATIENCE, await_some};
+use crate::mqtt::{self, Code, Connect, Packet, Publish, message, text};
+use crate::operator::ctl;
+use crate::{amqp10, of};
 
-use crate::members::ctl;
-
+/// The virtual hosts of a release's recorded sample: one whose state is in snapshots, and one whose
+/// state is in the entries after them.
+pub const VHOSTS: [&str; 2] = ["compacted", "logged"];
 /// The longest delay, of 49 days, and the longest time to live, of ten years.
 const DELAY_MS: i64 = u32::MAX as i64;
 const TTL_MS: &str = "315360000000";
@@ -27,14 +30,14 @@ const GARBAGE_LEN: usize = 300 << 10;
 
 /// Where a cluster has its state from.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub enum Origin {
     Disk,
     Backup,
 }
 
 /// The clients that hold a part of the state: consumers, unsettled deliveries, an exclusive queue,
 /// a will.
-pub(crate) struct Sample {
+pub struct Sample {
     _clients: (Client, mqtt::Client, mqtt::Client),
 }
 
@@ -122,14 +125,15 @@ fn sections() -> Vec<u8> {
 }
 
 impl Sample {
-    pub(crate) fn new(cluster: &Cluster, vhost: &str) -> Self {
+    /// Creates the virtual host and fills it with every kind of thing that a cluster keeps.
+    pub fn new(cluster: &Cluster, vhost: &str) -> Self {
         declare(cluster, vhost);
         Self::fill(cluster, vhost)
     }
 
     /// Like [`Sample::new`], and waits until the metadata and the virtual host's queues are in
     /// snapshots.
-    pub(crate) fn compacted(cluster: &Cluster, vhost: &str) -> Self {
+    pub fn compacted(cluster: &Cluster, vhost: &str) -> Self {
         declare(cluster, vhost);
         let mut client = connect(cluster, 0, vhost);
         let garbage = vec![b' '; GARBAGE_LEN];
@@ -423,14 +427,14 @@ fn declare(cluster: &Cluster, vhost: &str) {
 }
 
 /// Deletes a queue that cannot hand on its dead letters. No backup can be made until it has.
-pub(crate) fn end_queue(cluster: &Cluster, vhost: &str) {
+pub fn end_queue(cluster: &Cluster, vhost: &str) {
     ctl(cluster, 0, &["delete_queue", "-p", vhost, "ended"]);
 }
 
 /// Asserts that the cluster has all that an earlier export has. Its entries may have more fields by
 /// now.
 #[track_caller]
-pub(crate) fn check_definitions(cluster: &Cluster, node: usize, exported: &str) {
+pub fn check_definitions(cluster: &Cluster, node: usize, exported: &str) {
     let parse = |text: &str| serde_json::from_str::<Json>(text).expect("an export is JSON");
     let old = parse(exported);
     let new = parse(&ctl(cluster, node, &["export_definitions"]));
@@ -457,7 +461,7 @@ pub(crate) fn check_definitions(cluster: &Cluster, node: usize, exported: &str) 
 }
 
 /// Takes all messages of a sample whose clients are gone, and asserts that they are as they were.
-pub(crate) fn check(cluster: &Cluster, node: usize, vhost: &str, origin: Origin) {
+pub fn check(cluster: &Cluster, node: usize, vhost: &str, origin: Origin) {
     let run = |line: &str| {
         ctl(
             cluster,
@@ -542,7 +546,7 @@ pub(crate) fn check(cluster: &Cluster, node: usize, vhost: &str, origin: Origin)
             ..consume("log", "")
         },
     );
-    let skipped = u64::from(vhost == super::VHOSTS[0]);
+    let skipped = u64::from(vhost == VHOSTS[0]);
     loop {
         let delivery = client.delivery(channel);
         let number: u64 = delivery
@@ -578,4 +582,37 @@ pub(crate) fn check(cluster: &Cluster, node: usize, vhost: &str, origin: Origin)
     let mut visitor = device(cluster, node, vhost, "visitor", None);
     visitor.subscribe("rooms/hall", 1);
     assert_eq!(next(&mut visitor), "18");
+}
+
+/// Declares a queue whose messages are all in one message group. The error is the text of the
+/// refusal.
+pub fn declare_ordered(cluster: &Cluster, node: usize, queue: &str) -> Result<(), String> {
+    let mut client = cluster.login(node).connect();
+    let channel = client.channel();
+    let arguments = Table::from([("x-message-group-by", "routing-key")]);
+    client
+        .try_call(channel, &with(queue, "quorum", arguments))
+        .map(drop)
+        .map_err(|closed| closed.text)
+}
+
+/// Publishes two messages to a queue made by [`declare_ordered`]. Returns how many messages a
+/// client can then hold at once; they go back to the queue.
+pub fn add_two_and_hold(cluster: &Cluster, node: usize, queue: &str) -> usize {
+    let mut client = cluster.login(node).connect();
+    fill(&mut client, queue, &["1", "2"]);
+    let channel = client.channel();
+    let held = std::iter::from_fn(|| client.get(channel, queue, false)).count();
+    client.send(
+        channel,
+        &BasicNack {
+            delivery_tag: 0,
+            multiple: true,
+            requeue: true,
+        },
+    );
+    // The answer comes after the settlement is committed.
+    counts(&mut client, channel, queue);
+    client.close();
+    held
 }

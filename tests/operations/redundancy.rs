@@ -6,13 +6,12 @@ use std::net::TcpStream;
 use serde_json::json;
 use warren_tests::amqp::fallible::End;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
+use warren_tests::http::{await_fields, metric, spawn_with_http};
 use warren_tests::load::{declare, open, publish, publisher};
-use warren_tests::mqtt::{clean, message, persistent, text};
+use warren_tests::mqtt::{clean, connect, message, persistent, text};
+use warren_tests::operator::{await_voters, ctl, refused};
 
-use crate::counts::{self, await_fields, metric};
-use crate::members::{await_voters, ctl};
-use crate::mqtt::connect;
-use crate::nodes::refused;
+use crate::counts;
 
 const AT_ONCE: (&str, &str) = ("WARREN_CLUSTER_RECONCILE_DELAY_MS", "0");
 
@@ -158,7 +157,7 @@ fn a_node_that_the_others_refuse_lets_its_clients_go_and_says_why() {
     );
     assert_eq!(metric(&cluster, &[0], "warren_no_majority"), 1);
 
-    (1..=2).for_each(|node| counts::spawn(&mut cluster, node));
+    (1..=2).for_each(|node| spawn_with_http(&mut cluster, node));
     cluster.await_healthy();
     await_warning(&cluster, 0, "The majority is back");
     assert_eq!(metric(&cluster, &[0], "warren_no_majority"), 0);

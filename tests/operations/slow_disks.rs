@@ -14,8 +14,7 @@ use warren_tests::amqp::shorthand::{
 };
 use warren_tests::amqp::wire::{Properties, Table};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
-
-use crate::members::ctl;
+use warren_tests::operator::ctl;
 
 /// So many bodies of this size cause a snapshot, so a restarted replica does not read the first
 /// ones again.

@@ -5,18 +5,16 @@ use serde_json::{Value, json};
 use warren_tests::amqp::fallible::End;
 use warren_tests::amqp::method::{QueueDeclare, QueueDelete};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
+use warren_tests::http::{GUEST, ask, await_fields, metric, spawn_with_http};
 use warren_tests::load::{declare, publish, publisher};
-
-use crate::http_rules::{GUEST, ask};
-use crate::members::ctl;
-use crate::nodes::refused;
+use warren_tests::operator::{ctl, refused};
 
 const POISON: &str = "a poisoned message";
 
 /// A cluster with the HTTP API, whose first node leads the queue `jobs` with 100 messages.
 pub(crate) fn start() -> Cluster {
     let mut cluster = Cluster::prepare(&[("WARREN_TEST_PANICS_ON", POISON)]);
-    (0..NODES).for_each(|node| spawn(&mut cluster, node));
+    (0..NODES).for_each(|node| spawn_with_http(&mut cluster, node));
     cluster.await_healthy();
     declare(&cluster, &[("jobs", "classic")]);
     cluster.lead(0, "jobs", 0);
@@ -36,72 +34,12 @@ pub(crate) fn start() -> Cluster {
     cluster
 }
 
-/// An address of a node that never joins.
-pub(crate) fn metrics_address(cluster: &Cluster, node: usize) -> String {
-    [
-        Cluster::address,
-        Cluster::tls_address,
-        Cluster::mqtt_address,
-    ][node](cluster, NODES)
-}
-
-pub(crate) fn spawn(cluster: &mut Cluster, node: usize) {
-    let api = cluster.tls_address(node);
-    let metrics = metrics_address(cluster, node);
-    cluster.spawn_with(
-        node,
-        &[
-            ("WARREN_MANAGEMENT_LISTEN", &api),
-            ("WARREN_PROMETHEUS_LISTEN", &metrics),
-        ],
-    );
-}
-
 fn totals(messages: impl Into<Value>, by_replica: u64, not_counted: u64) -> Value {
     json!({
         "/queue_totals/messages": messages.into(),
         "/queue_totals/queues_counted_by_replica": by_replica,
         "/queue_totals/queues_not_counted": not_counted,
     })
-}
-
-/// The body of a response of the HTTP API. Null if it has none.
-pub(crate) fn get(cluster: &Cluster, node: usize, path: &str) -> Value {
-    let answer = ask(
-        &cluster.tls_address(node),
-        &format!("GET /api/{path}"),
-        GUEST,
-        "",
-    );
-    serde_json::from_str(answer.lines().last().unwrap_or_default()).unwrap_or_default()
-}
-
-/// Waits until a response has these values, by their JSON pointers. Null stands for an absent field
-/// too.
-#[track_caller]
-pub(crate) fn await_fields(cluster: &Cluster, node: usize, path: &str, expected: &Value) {
-    await_some(&format!("{path} has {expected}"), PATIENCE, || {
-        let body = get(cluster, node, path);
-        let mut fields = expected.as_object().into_iter().flatten();
-        fields
-            .all(|(at, value)| body.pointer(at).unwrap_or(&Value::Null) == value)
-            .then_some(())
-            .ok_or_else(|| body.to_string())
-    });
-}
-
-/// The sum of a series over these nodes.
-pub(crate) fn metric(cluster: &Cluster, nodes: &[usize], series: &str) -> u64 {
-    let scrape = |node: &usize| ask(&metrics_address(cluster, *node), "GET /metrics", GUEST, "");
-    let text: String = nodes.iter().map(scrape).collect();
-    text.lines()
-        .filter_map(|line| {
-            line.strip_prefix(series)?
-                .strip_prefix(' ')?
-                .parse::<u64>()
-                .ok()
-        })
-        .sum()
 }
 
 #[test]
@@ -138,7 +76,7 @@ fn a_lone_replica_stands_in_until_there_is_a_leader_again() {
     assert!(matches!(end, End::Closed { code: 541, .. }), "{end}");
 
     cluster.kill(1);
-    spawn(&mut cluster, 1);
+    spawn_with_http(&mut cluster, 1);
     await_some("the restarted survivor has its counts", PATIENCE, || {
         let rows = cluster.rows(1, &["list_queues", "messages", "counts_from"])?;
         (rows == [json!({"messages": 100, "counts_from": "replica"})])
@@ -148,7 +86,7 @@ fn a_lone_replica_stands_in_until_there_is_a_leader_again() {
 
     [0, 2]
         .into_iter()
-        .for_each(|node| spawn(&mut cluster, node));
+        .for_each(|node| spawn_with_http(&mut cluster, node));
     cluster.await_healthy();
     await_fields(&cluster, 1, "overview", &totals(100, 0, 0));
     assert_eq!(metric(&cluster, &[0, 1, 2], "rabbitmq_queue_messages"), 100);

@@ -11,10 +11,9 @@ use serde_json::{Value, json};
 use warren_model::name::percent_decode;
 use warren_tests::amqp::{Login, plain};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
+use warren_tests::http::{GUEST, ask};
 use warren_tests::mqtt;
 use warren_tests::tokens::{DISCOVERY, EVERYTHING, Key, Provider, base64, claims, now_s};
-
-use crate::http_rules::{GUEST, ask};
 
 /// Stands for the header of a request without credentials.
 const NOBODY: &str = "host: a";

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use warren_tests::amqp::fallible::{Connection, Event};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
-
-use crate::members::ctl;
-use crate::nodes::{await_members, refused};
+use warren_tests::operator::{await_members, ctl, refused};
 
 /// Starts each node as a separate single-node cluster.
 fn apart(nodes: usize) -> Cluster {

@@ -5,8 +5,7 @@ use warren_tests::amqp::fallible::{Connection, Event, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
 use warren_tests::load::{cluster_with, publish, publisher};
 use warren_tests::mqtt::{Client, Code, Connect, Publish, clean, message, text};
-
-use crate::members::ctl;
+use warren_tests::operator::ctl;
 
 const QUEUE: &str = "alarms";
 

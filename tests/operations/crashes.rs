@@ -9,9 +9,7 @@ use warren_tests::amqp::shorthand::{drain, with};
 use warren_tests::amqp::wire::Table;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{publish, publisher, take_each_once};
-
-use crate::members::ctl;
-use crate::nodes::refused;
+use warren_tests::operator::{ctl, refused};
 
 const POISON: &str = "a poisoned message";
 

@@ -14,9 +14,8 @@ use warren_tests::amqp::shorthand::{
 use warren_tests::amqp::wire::{Table, Value};
 use warren_tests::amqp::{Client, Login, PATIENCE, plain};
 use warren_tests::cluster::{Cluster, NODES, await_some, name};
+use warren_tests::http::{GUEST, ask};
 use warren_tests::stomp;
-
-use crate::http_rules::{GUEST, ask};
 
 const EXCHANGE: &str = "amq.rabbitmq.event";
 

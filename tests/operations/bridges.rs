@@ -18,8 +18,7 @@ use warren_tests::amqp::{Client, fallible};
 use warren_tests::certificates::{Authority, LEAF, P256};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{Load, assert_kept, receipt};
-
-use crate::members::ctl;
+use warren_tests::operator::ctl;
 
 const CLUSTER_NAME: &str = "WARREN_CLUSTER_DISPLAY_NAME";
 /// The exchange that the load publishes to, with a source's name as the key.

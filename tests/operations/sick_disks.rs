@@ -9,8 +9,8 @@ use warren_tests::amqp::method::QueueDeclare;
 use warren_tests::amqp::shorthand::{drain, durable, fill, quorum};
 use warren_tests::amqp::wire::{Properties, Table};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
+use warren_tests::operator::ctl;
 
-use crate::members::ctl;
 use crate::slow_disks::{connect, slow_disk, start_with_switches};
 
 fn metadata_leader(cluster: &Cluster, asked: usize) -> Result<usize, String> {

@@ -7,10 +7,8 @@ use std::path::Path;
 use warren_tests::amqp::fallible::Connection;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
 use warren_tests::load::{cluster_with, publish, publisher, take_each_once};
+use warren_tests::operator::{await_members, await_voters, ctl, refused};
 use warren_tests::program::{own, warren};
-
-use crate::members::{await_voters, ctl};
-use crate::nodes::{await_members, refused};
 
 const MESSAGES: u64 = 200;
 

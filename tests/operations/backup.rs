@@ -17,23 +17,10 @@ use warren_tests::amqp::shorthand::{
 };
 use warren_tests::amqp::wire::{Properties, Table, Value};
 use warren_tests::amqp::{Client, Delivery};
-use warren_tests::cluster::{Cluster, PATIENCE, await_some};
+use warren_tests::cluster::{ALONE, Cluster, PATIENCE, await_some, cluster_of_one};
+use warren_tests::operator::ctl;
 use warren_tests::program::{own, warren};
 use warren_tests::{amqp10, of};
-
-use crate::members::ctl;
-
-/// The only node of a small cluster. No larger cluster here has a node of its name.
-pub(crate) const ALONE: usize = 3;
-
-pub(crate) fn cluster_of_one() -> Cluster {
-    let mut cluster = Cluster::prepare(&[]);
-    cluster.has_members(&[]);
-    cluster.prepare_new(ALONE);
-    cluster.has_members(&[ALONE]);
-    cluster.start_node(ALONE);
-    cluster
-}
 
 /// A client whose channel 1 has confirms.
 fn connect(cluster: &Cluster, node: usize) -> Client {

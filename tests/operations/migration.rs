@@ -10,9 +10,8 @@ use warren_tests::amqp::wire::{Properties, Table};
 use warren_tests::amqp::{Client, Login, Socket, plain};
 use warren_tests::certificates::Authority;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
+use warren_tests::operator::ctl;
 use warren_tests::tokens::{EVERYTHING, Key, claims};
-
-use crate::members::ctl;
 
 /// Starts a source with the user `app`. Returns it and its URL.
 fn start_source(new: &Cluster) -> (Cluster, String) {

@@ -1,4 +1,4 @@
-//! What the bridges of a node use of it.
+//! The state and the services that all bridges of a node share.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,16 +15,20 @@ use warren_session::session::host::Shared;
 use crate::port::{Error, Result};
 use crate::remote::SocketPermit;
 
+/// What all bridges of a node share. Only the supervisor's thread uses it.
 pub(crate) struct Context {
     pub(crate) shared: Arc<Shared>,
-    /// The permits that each vhost holds.
+    /// The socket permit of each vhost. Its strong count is the number of the vhost's connections.
     sockets: RefCell<BTreeMap<String, Weak<()>>>,
+    /// The limit for the connections of all bridges together.
     sockets_max: usize,
     /// Makes the supervisor decide before its next tick.
     pub(crate) wake: Notify,
+    /// Is notified after each of the supervisor's decisions.
     pub(crate) decided: Notify,
     /// Changes when bindings may have changed.
     pub(crate) routing_version: watch::Sender<u64>,
+    /// Whether shovels by default wait for a missing queue instead of declaring it.
     pub(crate) is_predeclared: bool,
     /// For connections to other brokers, unless their URIs say otherwise.
     pub(crate) tls: Settings,
@@ -32,18 +36,13 @@ pub(crate) struct Context {
 
 impl Context {
     pub(crate) fn new(shared: Arc<Shared>, is_predeclared: bool, tls: Settings) -> Self {
-        let sockets = RefCell::default();
-        let sockets_max = Sockets::of_process().bridges;
-        let wake = Notify::new();
-        let decided = Notify::new();
-        let routing_version = watch::Sender::new(0);
         Self {
             shared,
-            sockets,
-            sockets_max,
-            wake,
-            decided,
-            routing_version,
+            sockets: RefCell::default(),
+            sockets_max: Sockets::of_process().bridges,
+            wake: Notify::new(),
+            decided: Notify::new(),
+            routing_version: watch::Sender::new(0),
             is_predeclared,
             tls,
         }
@@ -53,24 +52,32 @@ impl Context {
         self.shared.metadata.view().catalog()
     }
 
+    /// The cluster's name: the one that an operator has set, or else the configured one.
     pub(crate) fn cluster_name(&self) -> String {
-        let named = self.catalog().cluster_name();
-        named.unwrap_or_else(|| self.shared.limits.cluster_name.clone())
+        let set_name = self.catalog().cluster_name();
+        set_name.unwrap_or_else(|| self.shared.limits.cluster_name.clone())
     }
 
-    /// A vhost leaves an eighth of what it holds to the others.
+    /// Reserves a socket for a connection from a bridge of `vhost` to another broker.
+    ///
+    /// # Errors
+    /// If the bridges have used up their sockets. So that one vhost cannot take them all, it must
+    /// leave one socket free for every eight that it holds.
     pub(crate) fn socket_permit(&self, vhost: &str) -> Result<SocketPermit> {
         let mut sockets = self.sockets.borrow_mut();
-        sockets.retain(|_, held| held.strong_count() > 0);
-        let taken: usize = sockets.values().map(Weak::strong_count).sum();
-        let held = sockets.entry(vhost.to_owned()).or_default();
-        if taken + held.strong_count() / 8 >= self.sockets_max {
+        sockets.retain(|_, permit| permit.strong_count() > 0);
+        let in_use: usize = sockets.values().map(Weak::strong_count).sum();
+
+        let vhost_permit = sockets.entry(vhost.to_owned()).or_default();
+        let reserved_for_others = vhost_permit.strong_count() / 8;
+        if in_use + reserved_for_others >= self.sockets_max {
             return Err(Error::new(
                 "this node's limit of open files allows no more connections",
             ));
         }
-        let permit = held.upgrade().unwrap_or_default();
-        *held = Rc::downgrade(&permit);
+
+        let permit = vhost_permit.upgrade().unwrap_or_default();
+        *vhost_permit = Rc::downgrade(&permit);
         Ok(permit)
     }
 
@@ -80,7 +87,7 @@ impl Context {
         self.decided.notified().await;
     }
 
-    /// Runs a task, and then `after` and the supervisor.
+    /// Spawns a task. When the task has ended or panicked, calls `after` and wakes the supervisor.
     pub(crate) fn spawn(
         self: &Rc<Self>,
         task: impl Future + 'static,

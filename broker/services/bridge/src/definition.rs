@@ -18,9 +18,11 @@ mod fields;
 mod link;
 mod shovel;
 
-/// The components of runtime parameters that define bridges.
+/// The component of the runtime parameters that define shovels.
 pub const SHOVEL: &str = "shovel";
+/// The component of the runtime parameters that define federation upstreams.
 pub const UPSTREAM: &str = "federation-upstream";
+/// The component of the runtime parameters that define sets of federation upstreams.
 pub const UPSTREAM_SET: &str = "federation-upstream-set";
 
 /// A shovel, or a federation link between one local exchange or queue and one upstream.
@@ -31,15 +33,17 @@ pub struct Bridge {
     pub vhost: VhostName,
     /// The name of the shovel's or the upstream's parameter.
     pub name: String,
-    /// See [`Parameter::user`].
+    /// The tenant whose permissions limit the bridge; `None` for an administrator's bridge.
     pub user: Option<Owner>,
     /// Why the bridge does not run at all.
     pub halt: Option<String>,
-    /// See [`Parameter::substitute`].
+    /// The name of a shovel's own queue, and the server-named queue that the shovel uses in its
+    /// place. A copy of [`Parameter::substitute`].
     pub(crate) substitute: Option<Box<(String, String)>>,
     pub job: Job,
 }
 
+/// The kind of a bridge, with the settings of that kind.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Job {
     Shovel(Box<Shovel>),
@@ -51,7 +55,7 @@ pub enum Job {
 pub struct Flow {
     /// Only for validation: every `ack-mode` works as `on-confirm`.
     pub is_no_ack: bool,
-    /// 0: no limit.
+    /// The prefetch limit of the bridge's consumer; 0: no limit.
     pub prefetch: u16,
     /// The pause after a failure; 0: no further attempt.
     pub reconnect_delay_ms: u64,
@@ -71,16 +75,20 @@ impl Bridge {
                 link.kind, &*link.local, &*link.remote
             );
         }
-        let restored = || "it was restored from a backup, and waits to be restarted".to_owned();
+
+        let halt = if !faults.is_empty() {
+            Some(format!("its definition is invalid: {}", faults.join("; ")))
+        } else if parameter.is_stopped {
+            Some("it was restored from a backup, and waits to be restarted".to_owned())
+        } else {
+            None
+        };
         Self {
             key,
             vhost: parameter.vhost.clone(),
             name: parameter.name.clone(),
             user: parameter.user.clone(),
-            halt: match faults {
-                [] => parameter.is_stopped.then(restored),
-                _ => Some(format!("its definition is invalid: {}", faults.join("; "))),
-            },
+            halt,
             substitute: parameter.substitute.clone(),
             job,
         }
@@ -94,7 +102,7 @@ impl Bridge {
         }
     }
 
-    /// Whether it may take its messages from another broker.
+    /// Whether the bridge may take its messages from another broker.
     pub(crate) fn has_remote_source(&self) -> bool {
         let uris = match &self.job {
             Job::Shovel(shovel) => &shovel.source.uris,
@@ -135,12 +143,12 @@ impl Bridge {
 pub fn bridges(catalog: &Catalog) -> Vec<Bridge> {
     let mut bridges = Vec::new();
     // Until a vhost has moved here, its bridges run on the broker that it comes from.
-    for vhost in catalog
-        .vhosts()
-        .filter(|vhost| catalog.stage(&vhost.name).has_moved())
-    {
+    for vhost in catalog.vhosts() {
+        if !catalog.stage(&vhost.name).has_moved() {
+            continue;
+        }
         for parameter in catalog.parameters_of(&vhost.name, SHOVEL) {
-            let mut fields = Fields::of(parameter);
+            let mut fields = Fields::from_parameter(parameter);
             let job = Job::Shovel(Box::new(Shovel::read(&mut fields)));
             bridges.push(Bridge::new(parameter, &fields.finish(), job));
         }
@@ -151,67 +159,97 @@ pub fn bridges(catalog: &Catalog) -> Vec<Bridge> {
 
 /// The faults of a parameter, a line for each; `None` if its component is not one of this module's.
 pub fn faults(parameter: &Parameter) -> Option<Vec<String>> {
-    let mut fields = Fields::of(parameter);
+    let mut fields = Fields::from_parameter(parameter);
     match parameter.component.as_str() {
-        SHOVEL => drop(Shovel::read(&mut fields)),
-        UPSTREAM => drop(Upstream::read(&mut fields, &parameter.vhost)),
+        SHOVEL => {
+            Shovel::read(&mut fields);
+        }
+        UPSTREAM => {
+            Upstream::read(&mut fields, &parameter.vhost);
+        }
         UPSTREAM_SET => return Some(link::set_faults(parameter)),
         _ => return None,
     }
     Some(fields.finish())
 }
 
-/// The URIs of each end that a parameter names, with the permission that the end needs, if that is
-/// known in advance.
-pub(crate) fn ends(parameter: &Parameter) -> Vec<(Vec<Uri>, Option<Question>)> {
-    let mut fields = Fields::of(parameter);
+/// What a parameter says about one end of its bridges, as far as permissions depend on it.
+pub(crate) struct EndAccess {
+    pub(crate) uris: Vec<Uri>,
+    /// The permission that the end needs, if that is known in advance.
+    pub(crate) permission: Option<Question>,
+}
+
+/// The ends that a parameter names: a shovel's source and destination, or an upstream.
+pub(crate) fn ends(parameter: &Parameter) -> Vec<EndAccess> {
+    let mut fields = Fields::from_parameter(parameter);
     match parameter.component.as_str() {
         SHOVEL => {
-            let Shovel {
-                source,
-                destination,
-                ..
-            } = Shovel::read(&mut fields);
-            let queue = source
-                .queue
-                .as_deref()
-                .map(|name| Question::Queue(Access::Read, name.to_owned()));
-            let read = queue.or_else(|| {
-                Some(Question::Exchange(
-                    Access::Read,
-                    source.exchange.as_deref()?.to_owned(),
-                ))
-            });
-            let exchange = destination
-                .exchange
-                .as_deref()
-                .filter(|name| !name.is_empty())
-                .unwrap_or("amq.default");
-            // Without an address each message has its own exchange, which is checked when it is
-            // published.
-            let is_addressed = destination.queue.is_some() || destination.exchange.is_some();
-            let write =
-                is_addressed.then(|| Question::Exchange(Access::Write, exchange.to_owned()));
-            vec![(source.uris, read), (destination.uris, write)]
+            let shovel = Shovel::read(&mut fields);
+            let source = EndAccess {
+                permission: read_permission(&shovel.source),
+                uris: shovel.source.uris,
+            };
+            let destination = EndAccess {
+                permission: write_permission(&shovel.destination),
+                uris: shovel.destination.uris,
+            };
+            vec![source, destination]
         }
-        UPSTREAM => vec![(Upstream::read(&mut fields, &parameter.vhost).uris, None)],
+        UPSTREAM => {
+            let uris = Upstream::read(&mut fields, &parameter.vhost).uris;
+            vec![EndAccess {
+                uris,
+                permission: None,
+            }]
+        }
         _ => Vec::new(),
     }
 }
 
+/// The permission that a shovel needs for its source queue or exchange.
+fn read_permission(source: &Address) -> Option<Question> {
+    if let Some(queue) = source.queue.as_deref() {
+        return Some(Question::Queue(Access::Read, queue.to_owned()));
+    }
+    let exchange = source.exchange.as_deref()?;
+    Some(Question::Exchange(Access::Read, exchange.to_owned()))
+}
+
+/// The permission that a shovel needs for its destination. `None` if the destination names no queue
+/// or exchange: each message then has its own exchange, which is checked when it is published.
+fn write_permission(destination: &Address) -> Option<Question> {
+    if destination.queue.is_none() && destination.exchange.is_none() {
+        return None;
+    }
+    let exchange = match destination.exchange.as_deref() {
+        None | Some("") => "amq.default",
+        Some(name) => name,
+    };
+    Some(Question::Exchange(Access::Write, exchange.to_owned()))
+}
+
 /// A parameter's value without the secrets in its URIs.
 pub fn without_secrets(mut value: Value) -> Value {
-    fn hide(uri: &mut Value) {
-        match uri {
-            Value::String(text) => *text = warren_codec::uri::without_secrets(text),
-            Value::Array(uris) => uris.iter_mut().for_each(hide),
-            _ => {}
+    for key in ["uri", "src-uri", "dest-uri"] {
+        if let Some(uris) = value.get_mut(key) {
+            remove_secrets(uris);
         }
     }
-    for key in ["uri", "src-uri", "dest-uri"] {
-        value.get_mut(key).into_iter().for_each(hide);
-    }
     value
+}
+
+/// Removes the secrets from a URI, or from each URI of a list.
+fn remove_secrets(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = warren_codec::uri::without_secrets(text),
+        Value::Array(uris) => {
+            for uri in uris {
+                remove_secrets(uri);
+            }
+        }
+        _ => {}
+    }
 }
 
 #[cfg(test)]

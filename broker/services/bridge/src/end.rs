@@ -19,15 +19,17 @@ use crate::owner::{LOOPBACK, acts_as};
 use crate::port::{Command, Error, Event, Local, Message, Port, Result};
 use crate::remote::{Remote, Tenant, dial};
 
+/// An open source or destination of a bridge.
 pub(crate) struct End {
-    side: Side,
+    backend: Backend,
     /// What errors begin with: the end's role and URI.
-    place: String,
+    label: String,
     pub(crate) uri: Uri,
     context: Rc<Context>,
 }
 
-enum Side {
+/// What an end talks to: a session of this node, or another broker.
+enum Backend {
     Local { client: Client, local: Local },
     Remote(Remote),
 }
@@ -38,14 +40,14 @@ pub(crate) struct Dial<'a> {
     pub(crate) context: &'a Rc<Context>,
     /// The bridge's vhost.
     pub(crate) vhost: &'a str,
-    /// See [`Bridge::user`].
+    /// The tenant who owns the bridge; `None` for an administrator's bridge.
     pub(crate) user: Option<&'a Owner>,
     /// The name of connections to other brokers.
     pub(crate) name: &'a str,
 }
 
 impl<'a> Dial<'a> {
-    pub(crate) fn of(context: &'a Rc<Context>, bridge: &'a Bridge, name: &'a str) -> Self {
+    pub(crate) fn new(context: &'a Rc<Context>, bridge: &'a Bridge, name: &'a str) -> Self {
         Self {
             context,
             vhost: &bridge.vhost,
@@ -54,31 +56,36 @@ impl<'a> Dial<'a> {
         }
     }
 
-    /// Tries the URIs in random order.
+    /// Opens an end at the first of the URIs that works, trying them in random order. The end's
+    /// errors begin with its `role`, such as "source".
+    ///
+    /// # Errors
+    /// If no URI works: the error of the last one.
     pub(crate) async fn open(self, role: &str, uris: &[Uri]) -> Result<End> {
         let mut uris: Vec<&Uri> = uris.iter().collect();
         uris.shuffle(&mut rand::rng());
         let mut failure = Error::new("there is no URI");
         for uri in uris {
-            let place = format!("{role} {}", uri.shown);
-            match self.open_side(uri).await {
-                Ok(side) => {
+            let label = format!("{role} {}", uri.shown);
+            match self.open_backend(uri).await {
+                Ok(backend) => {
                     let uri = uri.clone();
                     let context = Rc::clone(self.context);
                     return Ok(End {
-                        side,
-                        place,
+                        backend,
+                        label,
                         uri,
                         context,
                     });
                 }
-                Err(error) => failure = error.at(&place),
+                Err(error) => failure = error.with_label(&label),
             }
         }
         Err(failure)
     }
 
-    async fn open_side(self, uri: &Uri) -> Result<Side> {
+    /// Connects to the URI's broker or, if it has no host, opens a session on this node.
+    async fn open_backend(self, uri: &Uri) -> Result<Backend> {
         let shared = &self.context.shared;
         let owner = self.user.map(Owner::principal);
         let tenant = owner.as_ref().map(|principal| Tenant {
@@ -88,12 +95,13 @@ impl<'a> Dial<'a> {
         if !uri.host.is_empty() {
             let permit = self.context.socket_permit(self.vhost)?;
             let connection = Box::pin(dial(uri, &self.context.tls, self.name, tenant)).await?;
-            return Ok(Side::Remote(Remote::start(
+            return Ok(Backend::Remote(Remote::start(
                 connection,
                 shared.limits.message_size_max,
                 permit,
             )));
         }
+
         let principal = match tenant {
             Some(tenant) if acts_as(tenant.principal, uri) => tenant.principal.clone(),
             None if !uri.has_user => Principal::broker(),
@@ -102,16 +110,20 @@ impl<'a> Dial<'a> {
             _ => Box::pin(self.log_in(uri, tenant)).await?,
         };
         let client = Client::open(shared, (principal.into(), LOOPBACK), &uri.vhost, None).await;
-        Ok(Side::Local {
-            client: client.map_err(Error::of_session)?,
+        Ok(Backend::Local {
+            client: client.map_err(Error::from_refusal)?,
             local: Local::default(),
         })
     }
 
     /// Logs in with the credentials of a local URI, as a client would.
     async fn log_in(self, uri: &Uri, tenant: Option<Tenant<'_>>) -> Result<Principal> {
-        let check = |user: &str| tenant.map_or(Ok(()), |tenant| tenant.check_local_login(user));
-        check(&uri.user)?;
+        let check_user = |user: &str| match tenant {
+            Some(tenant) => tenant.check_local_login(user),
+            None => Ok(()),
+        };
+        check_user(&uri.user)?;
+
         let shared = &self.context.shared;
         let password = Some(Password(uri.password.clone().into_bytes()));
         let credentials = Credentials {
@@ -122,33 +134,35 @@ impl<'a> Dial<'a> {
             vhost: None,
             client_id: None,
         };
-        let principal = shared
-            .limits
-            .logins
-            .log_in(shared.metadata.view(), &credentials)
-            .await
-            .map_err(|reason| {
+        let logins = &shared.limits.logins;
+        let principal = match logins.log_in(shared.metadata.view(), &credentials).await {
+            Ok(principal) => principal,
+            Err(reason) => {
                 tracing::info!(bridge = self.name, %reason, "the login of a bridge was refused");
-                Error::of_peer(
-                    ReplyCode::AccessRefused.code(),
+                let code = ReplyCode::AccessRefused.code();
+                return Err(Error::from_reply(
+                    code,
                     "ACCESS_REFUSED - Login was refused",
-                )
-            })?;
+                ));
+            }
+        };
+
         // A token has a name of its own.
-        check(&principal.name)?;
+        check_user(&principal.name)?;
         Ok(principal)
     }
 }
 
 impl End {
     pub(crate) fn is_local(&self) -> bool {
-        matches!(self.side, Side::Local { .. })
+        matches!(self.backend, Backend::Local { .. })
     }
 
+    /// The name of the cluster at this end; empty if another broker does not tell it.
     pub(crate) fn cluster_name(&self) -> String {
-        match &self.side {
-            Side::Local { .. } => self.context.cluster_name(),
-            Side::Remote(remote) => remote
+        match &self.backend {
+            Backend::Local { .. } => self.context.cluster_name(),
+            Backend::Remote(remote) => remote
                 .connection()
                 .server_property("cluster_name")
                 .unwrap_or_default()
@@ -156,8 +170,9 @@ impl End {
         }
     }
 
+    /// Whether the broker at this end announces a capability. This cluster counts as having all.
     pub(crate) fn has_capability(&self, name: &str) -> bool {
-        let Side::Remote(remote) = &self.side else {
+        let Backend::Remote(remote) = &self.backend else {
             return true;
         };
         let connection = remote.connection();
@@ -168,124 +183,124 @@ impl End {
         capabilities.and_then(|all| all.get(name)?.as_bool()) == Some(true)
     }
 
-    /// Declares, binds or deletes something, or selects confirms. Only before the first delivery or
-    /// publish. For a queue's declaration, returns its name and the number of its ready messages.
-    pub(crate) async fn call(&mut self, method: Method) -> Result<(ShortStr, u64)> {
-        let answer = match &mut self.side {
-            Side::Local { client, .. } => call_session(client, &method)
+    /// Declares, binds or deletes something, or selects confirms. Call it only before the first
+    /// delivery or publish. Returns the name of a declared queue; for other methods, an empty name.
+    pub(crate) async fn call(&mut self, method: Method) -> Result<ShortStr> {
+        let answer = match &mut self.backend {
+            Backend::Local { client, .. } => call_session(client, &method)
                 .await
-                .map_err(Error::of_session),
-            Side::Remote(remote) => remote.call(&method).await.map(|answer| match answer {
-                Method::QueueDeclareOk {
-                    queue,
-                    message_count,
-                    ..
-                } => (queue, message_count.into()),
-                _ => Default::default(),
+                .map_err(Error::from_refusal),
+            Backend::Remote(remote) => remote.call(&method).await.map(|answer| match answer {
+                Method::QueueDeclareOk { queue, .. } => queue,
+                _ => ShortStr::default(),
             }),
         };
-        answer.map_err(|error| error.at(&self.place))
+        answer.map_err(|error| error.with_label(&self.label))
     }
 
-    /// Makes a passive declaration. `None` if there is no such queue or exchange.
-    pub(crate) async fn find(&mut self, method: Method) -> Result<Option<(ShortStr, u64)>> {
-        match self.call(method).await {
-            Err(error) if error.is(ReplyCode::NotFound) => Ok(None),
-            found => found.map(Some),
+    /// Makes a passive declaration, and returns whether its queue or exchange exists.
+    pub(crate) async fn exists(&mut self, declaration: Method) -> Result<bool> {
+        match self.call(declaration).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.is(ReplyCode::NotFound) => Ok(false),
+            Err(error) => Err(error),
         }
     }
 
-    /// Makes calls in order, with one round trip to another broker for all. `method` is told
-    /// whether to set `no_wait`.
+    /// Makes a call for each item, in order, with one round trip to another broker for all.
+    /// `method` builds the call from an item and the value for its `no_wait` flag.
     pub(crate) async fn call_all<T>(
         &mut self,
         items: &[T],
         method: impl Fn(&T, bool) -> Method,
     ) -> Result<()> {
-        for (at, item) in items.iter().enumerate() {
-            match &self.side {
-                Side::Remote(remote)
-                    if at + 1 < items.len() && remote.connection().is_channel_open =>
-                {
-                    remote.send(&method(item, true))
-                }
-                _ => drop(self.call(method(item, false)).await?),
+        for (index, item) in items.iter().enumerate() {
+            let is_last = index + 1 == items.len();
+            if let Backend::Remote(remote) = &self.backend
+                && !is_last
+                && remote.connection().is_channel_open
+            {
+                remote.send(&method(item, true));
+            } else {
+                self.call(method(item, false)).await?;
             }
         }
         Ok(())
     }
 
-    /// See [`Remote::poll`].
-    pub(crate) fn poll(&self) {
-        if let Side::Remote(remote) = &self.side {
-            remote.poll();
+    /// Makes a remote end take messages with `basic.get` instead of a consumer. A local end ignores
+    /// this.
+    pub(crate) fn use_polling(&self) {
+        if let Backend::Remote(remote) = &self.backend {
+            remote.use_polling();
         }
     }
 
-    /// See [`Remote::repeat`].
-    pub(crate) fn repeat(&self, method: Method, period: Duration) {
-        if let Side::Remote(remote) = &self.side {
-            remote.repeat(method, period);
+    /// Makes a remote end send a method that has no answer once in each `period`. A local end
+    /// ignores this.
+    pub(crate) fn send_periodically(&self, method: Method, period: Duration) {
+        if let Backend::Remote(remote) = &self.backend {
+            remote.send_periodically(method, period);
         }
     }
 
     /// Waits until there may be new events, room or a failure.
     pub(crate) async fn changed(&self) {
-        match &self.side {
-            Side::Local { client, .. } => client.next_turn().await,
-            Side::Remote(remote) => remote.changed().await,
+        match &self.backend {
+            Backend::Local { client, .. } => client.next_turn().await,
+            Backend::Remote(remote) => remote.changed().await,
         }
     }
 
     /// Why the broker blocks publishers, if it does.
-    pub(crate) fn blocked(&self) -> Option<String> {
-        match &self.side {
-            Side::Local { client, .. } => client.alarm().map(str::to_owned),
-            Side::Remote(remote) => remote.connection().blocked.clone().map(String::from),
+    pub(crate) fn blocked_reason(&self) -> Option<String> {
+        match &self.backend {
+            Backend::Local { client, .. } => client.alarm().map(str::to_owned),
+            Backend::Remote(remote) => remote.connection().blocked.clone().map(String::from),
         }
     }
 
     /// Gives back the unacknowledged deliveries without using up their delivery limits. Returns
     /// once the broker has all acknowledgements.
     pub(crate) async fn close(self) -> Result<()> {
-        match self.side {
-            Side::Local { client, .. } => {
-                client.requeue_and_close().await.map_err(Error::of_session)
-            }
-            Side::Remote(remote) => remote.close().await,
-        }
-        .map_err(|error| error.at(&self.place))
+        let result = match self.backend {
+            Backend::Local { client, .. } => client
+                .requeue_and_close()
+                .await
+                .map_err(Error::from_refusal),
+            Backend::Remote(remote) => remote.close().await,
+        };
+        result.map_err(|error| error.with_label(&self.label))
     }
 }
 
 impl Port for End {
     fn next_event(&mut self) -> Option<Event> {
-        match &mut self.side {
-            Side::Local { client, local } => client.take(|state| local.next_event(state)),
-            Side::Remote(remote) => remote.next_event(),
+        match &mut self.backend {
+            Backend::Local { client, local } => client.take(|state| local.next_event(state)),
+            Backend::Remote(remote) => remote.next_event(),
         }
     }
 
     fn check(&self) -> Result<()> {
-        match &self.side {
-            Side::Local { client, local } => local
-                .failure
-                .clone()
-                .map_or_else(|| client.check(), Err)
-                .map_err(Error::of_session),
-            Side::Remote(remote) => remote.check(),
-        }
-        .map_err(|error| error.at(&self.place))
+        let result = match &self.backend {
+            Backend::Local { client, local } => match &local.failure {
+                Some(refusal) => Err(Error::from_refusal(refusal.clone())),
+                None => client.check().map_err(Error::from_refusal),
+            },
+            Backend::Remote(remote) => remote.check(),
+        };
+        result.map_err(|error| error.with_label(&self.label))
     }
 
     fn send(&mut self, command: Command) {
-        match &mut self.side {
-            Side::Local { client, local } => {
+        match &mut self.backend {
+            Backend::Local { client, local } => {
                 if let Err(refusal) = client.update(|state| local.send(state, command)) {
                     local.failure.get_or_insert(refusal);
                 }
             }
-            Side::Remote(remote) => remote.command(command),
+            Backend::Remote(remote) => remote.send_command(command),
         }
     }
 
@@ -294,15 +309,15 @@ impl Port for End {
     }
 
     fn has_room(&self, message: &Message) -> bool {
-        match &self.side {
-            Side::Local { client, .. } => client.has_room(message.len()) == Ok(true),
-            Side::Remote(remote) => remote.has_room(),
+        match &self.backend {
+            Backend::Local { client, .. } => client.has_room(message.len()) == Ok(true),
+            Backend::Remote(remote) => remote.has_room(),
         }
     }
 
     fn publish(&mut self, message: &mut Message, queues: Queues) -> Result<()> {
-        match &mut self.side {
-            Side::Local { client, local } => {
+        match &mut self.backend {
+            Backend::Local { client, local } => {
                 // Consumers get the properties in one frame. Headers grow with each hop.
                 let len = message.properties.len();
                 let max = self.context.shared.limits.frame_max;
@@ -310,12 +325,12 @@ impl Port for End {
                     let text = format!(
                         "a message's properties have {len} bytes, more than frame_max ({max})"
                     );
-                    return Err(Error::new(text).at(&self.place));
+                    return Err(Error::new(text).with_label(&self.label));
                 }
                 let published = client.update(|state| local.publish(state, message, queues));
-                published.map_err(|refusal| Error::of_session(refusal).at(&self.place))
+                published.map_err(|refusal| Error::from_refusal(refusal).with_label(&self.label))
             }
-            Side::Remote(remote) => remote.publish(message),
+            Backend::Remote(remote) => remote.publish(message),
         }
     }
 
@@ -324,8 +339,21 @@ impl Port for End {
     }
 }
 
-async fn call_session(client: &mut Client, method: &Method) -> Result<(ShortStr, u64), Refusal> {
-    let answer = client.ask(match method {
+/// Performs an AMQP method in a session of this node. Returns the name of a declared queue; for
+/// other methods, an empty name.
+async fn call_session(client: &mut Client, method: &Method) -> Result<ShortStr, Refusal> {
+    match client.ask(session_request(method)).await? {
+        Answer::Queue { name, .. } => Ok(ShortStr::cut(&name)),
+        _ => Ok(ShortStr::default()),
+    }
+}
+
+/// Translates an AMQP method into a request for a session.
+///
+/// # Panics
+/// If the method is none that bridges call.
+fn session_request(method: &Method) -> Request<'_> {
+    match method {
         Method::QueueDeclare {
             queue,
             passive: true,
@@ -448,9 +476,5 @@ async fn call_session(client: &mut Client, method: &Method) -> Result<(ShortStr,
         },
         Method::ConfirmSelect { .. } => Request::UseConfirms,
         other => unreachable!("no bridge calls {}", other.name()),
-    });
-    Ok(match answer.await? {
-        Answer::Queue { name, ready, .. } => (ShortStr::cut(&name), ready),
-        _ => Default::default(),
-    })
+    }
 }

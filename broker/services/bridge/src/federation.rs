@@ -27,7 +27,7 @@ use warren_model::exchange::{self, HopFilter, RECEIVED_FROM, Work};
 use crate::definition::{DeleteAfter, Link};
 use crate::end::{Dial, End};
 use crate::port::{Consumer, Error, Message, Result, prepend};
-use crate::pump::{Plan, SourceKind};
+use crate::pump::{Disposition, Plan, SourceKind};
 use crate::run::{Connected, Run};
 use crate::status::Report;
 
@@ -46,7 +46,7 @@ const DEFAULT_CLUSTER_NAME: &str = "warren";
 const CHECK_INTERVAL: Duration = Duration::from_secs(90);
 /// How long the connection that changes bindings is kept for further changes.
 const CONTROL_IDLE: Duration = Duration::from_secs(5);
-/// So many changes of bindings share a round trip and its timeout.
+/// The number of changes of bindings that share a round trip and its timeout.
 const BINDINGS_AT_ONCE: usize = 256;
 /// Encoded properties without any value.
 const NO_PROPERTIES: Bytes = Bytes::from_static(&[0, 0]);
@@ -54,12 +54,16 @@ const NO_PROPERTIES: Bytes = Bytes::from_static(&[0, 0]);
 /// A routing key with arguments.
 type Binding = (ShortStr, Table);
 
+/// What an exchange link has declared at its upstream: a queue, and an inner exchange that feeds
+/// the queue and is bound to the upstream's exchange as the local exchange is bound here.
 struct ExchangeLink<'a> {
     dial: Dial<'a>,
     link: &'a Link,
+    /// This cluster's name.
     cluster: String,
     upstream_cluster: String,
     upstream_uri: Uri,
+    /// The name of the link's queue at the upstream.
     queue: ShortStr,
     /// There are two names for the inner exchange, with the letters A and B. A link that starts
     /// binds the unused one and then deletes the other, so that stale bindings go and no message is
@@ -69,7 +73,29 @@ struct ExchangeLink<'a> {
     bound: BTreeSet<Binding>,
 }
 
+/// Which of the two names of the inner exchange exist at the upstream.
+#[derive(Clone, Copy)]
+struct InnerExchanges {
+    has_a: bool,
+    has_b: bool,
+}
+
+/// An exchange link whose ends are ready.
+struct ConnectedLink<'a> {
+    ends: Connected,
+    link: ExchangeLink<'a>,
+    /// Whether the inner exchange is still that of an earlier start, and has to be replaced.
+    is_outdated: bool,
+}
+
+/// A change of the inner exchange's bindings.
+enum BindingChange<'a> {
+    Add(&'a Binding),
+    Remove(&'a Binding),
+}
+
 impl<'a> ExchangeLink<'a> {
+    /// Derives the names that the link uses at the upstream. Declares nothing.
     fn new(dial: Dial<'a>, link: &'a Link, upstream: &End) -> Result<Self> {
         let cluster = dial.context.cluster_name();
         let vhost = dial.vhost;
@@ -97,89 +123,99 @@ impl<'a> ExchangeLink<'a> {
         })
     }
 
-    /// Also returns whether the inner exchange is still that of an earlier start.
-    async fn connect(
-        dial: Dial<'a>,
-        link: &'a Link,
-        report: &Report,
-    ) -> Result<(Connected, Self, bool)> {
+    /// Opens both ends, and declares at the upstream what the link needs.
+    async fn connect(dial: Dial<'a>, link: &'a Link, report: &Report) -> Result<ConnectedLink<'a>> {
         let (mut source, destination) = open_ends(dial, link).await?;
         let mut this = Self::new(dial, link, &source)?;
-        report.status().warning = match &this.cluster {
-            _ if source.is_local() => String::new(),
-            name if *name == this.upstream_cluster || name == DEFAULT_CLUSTER_NAME => format!(
-                "this cluster is called '{name}', which other clusters may be too: they would \
-                 share the upstream's queue, and their messages would be taken for a loop. Give it \
-                 a name of its own with set_cluster_name"
-            ),
-            _ => String::new(),
-        };
+        report.status().warning = this.cluster_name_warning(&source);
+
         // The bindings of an earlier start serve until they are replaced, so messages need not wait
         // for that.
-        let is_outdated = this.find_inner(&mut source).await? != (false, false);
+        let InnerExchanges { has_a, has_b } = this.find_inner(&mut source).await?;
+        let is_outdated = has_a || has_b;
         // This also opens the channel again, which a passive declaration may have closed.
-        match source
-            .call(declaration(&this.queue, Some(&this.queue_arguments())))
-            .await
-        {
-            // The upstream was edited. Only a deletion, with the messages, could change the queue.
-            Err(error)
-                if error.is(ReplyCode::PreconditionFailed)
-                    && error.text.contains("inequivalent") =>
-            {
-                report.status().warning =
-                    format!("its queue keeps its earlier arguments: {}", error.text);
-            }
-            declared => drop(declared?),
-        }
-        if source
-            .find(exchange_declaration(&link.remote, None))
-            .await?
-            .is_none()
-        {
-            let catalog = dial.context.catalog();
-            let local = catalog.expect_exchange(dial.vhost, &link.local)?;
-            let like_local = (
-                local.kind.name(),
-                (local.durable, local.auto_delete, false),
-                local.arguments.unpack(),
-            );
-            source
-                .call(exchange_declaration(&link.remote, Some(like_local)))
-                .await?;
-        }
+        this.declare_queue(&mut source, report).await?;
+        this.declare_missing_exchange(&mut source).await?;
         if !is_outdated {
             this.replace_inner(&mut source).await?;
         }
+
         let plan = plan(link, &this.queue, Table::new());
-        Ok((
-            Connected {
-                source,
-                destination,
-                plan,
-                demand: None,
-            },
-            this,
+        let ends = Connected {
+            source,
+            destination,
+            plan,
+            demand: None,
+        };
+        Ok(ConnectedLink {
+            ends,
+            link: this,
             is_outdated,
-        ))
+        })
     }
 
-    /// Whether the inner exchanges A and B exist.
-    async fn find_inner(&self, upstream: &mut End) -> Result<(bool, bool)> {
-        let has_a = upstream
-            .find(exchange_declaration(&self.inner('A'), None))
+    /// The warning for operators if another cluster may have this cluster's name; otherwise empty.
+    fn cluster_name_warning(&self, upstream: &End) -> String {
+        let name = &self.cluster;
+        let is_ambiguous = *name == self.upstream_cluster || name == DEFAULT_CLUSTER_NAME;
+        if upstream.is_local() || !is_ambiguous {
+            return String::new();
+        }
+        format!(
+            "this cluster is called '{name}', which other clusters may be too: they would share \
+             the upstream's queue, and their messages would be taken for a loop. Give it a name of \
+             its own with set_cluster_name"
+        )
+    }
+
+    /// Declares the link's queue at the upstream. If it exists with other arguments, only warns.
+    async fn declare_queue(&self, upstream: &mut End, report: &Report) -> Result<()> {
+        let declare = declaration(&self.queue, Some(&self.queue_arguments()));
+        let Err(error) = upstream.call(declare).await else {
+            return Ok(());
+        };
+        if !error.is_inequivalent_declaration() {
+            return Err(error);
+        }
+        // The upstream was edited. Only a deletion, with the messages, could change the queue.
+        report.status().warning = format!("its queue keeps its earlier arguments: {}", error.text);
+        Ok(())
+    }
+
+    /// Declares the federated exchange at the upstream like the local one, unless it exists.
+    async fn declare_missing_exchange(&self, upstream: &mut End) -> Result<()> {
+        let link = self.link;
+        if upstream
+            .exists(exchange_declaration(&link.remote, None))
             .await?
-            .is_some();
-        Ok((
-            has_a,
-            upstream
-                .find(exchange_declaration(&self.inner('B'), None))
-                .await?
-                .is_some(),
-        ))
+        {
+            return Ok(());
+        }
+        let catalog = self.dial.context.catalog();
+        let local = catalog.expect_exchange(self.dial.vhost, &link.local)?;
+        let like_local = (
+            local.kind.name(),
+            (local.durable, local.auto_delete, false),
+            local.arguments.unpack(),
+        );
+        upstream
+            .call(exchange_declaration(&link.remote, Some(like_local)))
+            .await?;
+        Ok(())
     }
 
-    fn inner(&self, letter: char) -> ShortStr {
+    async fn find_inner(&self, upstream: &mut End) -> Result<InnerExchanges> {
+        let has_a = upstream
+            .exists(exchange_declaration(&self.inner_name('A'), None))
+            .await?;
+        let has_b = upstream
+            .exists(exchange_declaration(&self.inner_name('B'), None))
+            .await?;
+        Ok(InnerExchanges { has_a, has_b })
+    }
+
+    /// The name of the inner exchange with the letter A or B.
+    fn inner_name(&self, letter: char) -> ShortStr {
         ShortStr::cut(&format!("{} {letter}", self.queue))
     }
 
@@ -192,8 +228,9 @@ impl<'a> ExchangeLink<'a> {
             ("x-expires", upstream.expires_ms),
             ("x-message-ttl", upstream.message_ttl_ms),
         ] {
-            ms.into_iter()
-                .for_each(|ms| arguments.insert(name, i64::try_from(ms).unwrap_or(i64::MAX)));
+            if let Some(ms) = ms {
+                arguments.insert(name, i64::try_from(ms).unwrap_or(i64::MAX));
+            }
         }
         arguments
     }
@@ -207,57 +244,69 @@ impl<'a> ExchangeLink<'a> {
         arguments
     }
 
+    /// Declares and binds the inner exchange under its unused name, and then deletes the old one.
     async fn replace_inner(&mut self, upstream: &mut End) -> Result<()> {
-        let (has_a, has_b) = self.find_inner(upstream).await?;
+        let InnerExchanges { has_a, has_b } = self.find_inner(upstream).await?;
         if has_a && has_b {
             // A start was interrupted, and either may lack bindings. B gets them all, so that A can
             // go.
             self.bind_inner(upstream).await?;
-            upstream.call(exchange_deletion(self.inner('A'))).await?;
+            upstream
+                .call(exchange_deletion(self.inner_name('A')))
+                .await?;
         }
-        let unused;
-        (self.letter, unused) = if has_b { ('A', 'B') } else { ('B', 'A') };
-        let inner = |kind: exchange::Kind| {
+
+        let (new_letter, old_letter) = if has_b { ('A', 'B') } else { ('B', 'A') };
+        self.letter = new_letter;
+        self.declare_inner(upstream).await?;
+        self.bind_inner(upstream).await?;
+        upstream
+            .call(exchange_deletion(self.inner_name(old_letter)))
+            .await?;
+        Ok(())
+    }
+
+    /// Declares the inner exchange with federation's own type or, if the upstream lacks that, as a
+    /// fanout.
+    async fn declare_inner(&self, upstream: &mut End) -> Result<()> {
+        let declare_as = |kind: exchange::Kind| {
             exchange_declaration(
-                &self.inner(self.letter),
+                &self.inner_name(self.letter),
                 Some((kind.name(), (true, true, true), self.inner_arguments())),
             )
         };
-        // An old RabbitMQ without its plugin refuses the type by closing the connection.
-        match self
-            .open_upstream()
-            .await?
-            .call(inner(exchange::Kind::FederationUpstream))
+
+        // An old RabbitMQ without its plugin refuses the type by closing the connection, so the
+        // type is tried on a connection of its own.
+        let mut trial = self.open_upstream().await?;
+        let Err(error) = trial
+            .call(declare_as(exchange::Kind::FederationUpstream))
             .await
-        {
-            Err(error)
-                if error.is(ReplyCode::CommandInvalid)
-                    || error.is(ReplyCode::PreconditionFailed) =>
-            {
-                upstream.call(inner(exchange::Kind::Fanout)).await?
-            }
-            declared => declared?,
+        else {
+            return Ok(());
         };
-        self.bind_inner(upstream).await?;
-        upstream
-            .call(exchange_deletion(self.inner(unused)))
-            .await
-            .map(drop)
+        let is_unknown_type =
+            error.is(ReplyCode::CommandInvalid) || error.is(ReplyCode::PreconditionFailed);
+        if !is_unknown_type {
+            return Err(error);
+        }
+        upstream.call(declare_as(exchange::Kind::Fanout)).await?;
+        Ok(())
     }
 
+    /// Binds the queue to the inner exchange, and that to the upstream's exchange.
     async fn bind_inner(&mut self, upstream: &mut End) -> Result<()> {
+        let inner = self.inner_name(self.letter);
         upstream
-            .call(queue_binding(
-                &self.queue,
-                &self.inner(self.letter),
-                ShortStr::empty(),
-            ))
+            .call(queue_binding(&self.queue, &inner, ShortStr::empty()))
             .await?;
+
         self.bound.clear();
         let wanted = self.wanted_bindings();
         self.rebind(upstream, wanted).await
     }
 
+    /// Opens one more connection to the upstream that the link consumes from.
     async fn open_upstream(&self) -> Result<End> {
         self.dial
             .open("upstream", std::slice::from_ref(&self.upstream_uri))
@@ -267,36 +316,42 @@ impl<'a> ExchangeLink<'a> {
     /// The local exchange's bindings as the upstream gets them.
     fn wanted_bindings(&self) -> BTreeSet<Binding> {
         let catalog = self.dial.context.catalog();
-        let bindings = catalog.bindings_from(self.dial.vhost, &self.link.local);
-        let mut all = Vec::from_iter(
-            bindings.map(|it| (ShortStr::cut(&it.routing_key), it.arguments.unpack())),
-        );
+        let mut bindings: Vec<Binding> = catalog
+            .bindings_from(self.dial.vhost, &self.link.local)
+            .map(|binding| {
+                (
+                    ShortStr::cut(&binding.routing_key),
+                    binding.arguments.unpack(),
+                )
+            })
+            .collect();
         for filters in catalog.stored_filters(self.dial.vhost, &self.link.local) {
-            match filters.keys.len() > FILTERS_MAX {
-                true => all.push((ShortStr::cut("#"), Table::new())),
-                false => all.extend(
-                    filters
-                        .keys
-                        .iter()
-                        .map(|key| (ShortStr::cut(key), Table::new())),
-                ),
+            if filters.keys.len() > FILTERS_MAX {
+                bindings.push((ShortStr::cut("#"), Table::new()));
+            } else {
+                let keys = filters.keys.iter();
+                bindings.extend(keys.map(|key| (ShortStr::cut(key), Table::new())));
             }
         }
-        all.into_iter()
-            .filter_map(|(key, arguments)| Some((key, self.passed_on(arguments)?)))
+
+        bindings
+            .into_iter()
+            .filter_map(|(key, arguments)| Some((key, self.add_hop(arguments)?)))
             .collect()
     }
 
-    /// Adds this hop to a binding's arguments. `None` if it has made all its hops, or comes from
-    /// the upstream.
-    fn passed_on(&self, mut arguments: Table) -> Option<Table> {
-        let earlier = arguments
+    /// Adds this hop to a binding's arguments. `None` if the binding has made all its hops, or
+    /// comes from the upstream.
+    fn add_hop(&self, mut arguments: Table) -> Option<Table> {
+        let bound_from = arguments
             .get(BOUND_FROM)
             .and_then(Value::as_array)
             .unwrap_or_default();
-        let mut earlier = earlier.iter().filter_map(Value::as_table).peekable();
-        let left = earlier.peek().and_then(|last| last.get("hops")?.as_i64());
-        let hops = left
+        let mut earlier = bound_from.iter().filter_map(Value::as_table).peekable();
+        let hops_left = earlier
+            .peek()
+            .and_then(|latest| latest.get("hops")?.as_i64());
+        let hops = hops_left
             .map_or(i64::MAX, |left| left.saturating_sub(1))
             .min(self.link.upstream.hops_max.into());
         let is_upstream = |hop: &Table| {
@@ -306,6 +361,7 @@ impl<'a> ExchangeLink<'a> {
         if hops <= 0 || earlier.any(is_upstream) {
             return None;
         }
+
         let mut hop = Table::new();
         hop.insert("cluster-name", self.cluster.clone());
         hop.insert("vhost", self.dial.vhost.to_owned());
@@ -318,43 +374,42 @@ impl<'a> ExchangeLink<'a> {
         Some(arguments)
     }
 
+    /// Changes the inner exchange's bindings to the `wanted` ones: first adds, then removes.
     async fn rebind(&mut self, upstream: &mut End, wanted: BTreeSet<Binding>) -> Result<()> {
-        let added = wanted
-            .difference(&self.bound)
-            .map(|binding| (binding, true));
-        let changes: Vec<_> = added
-            .chain(
-                self.bound
-                    .difference(&wanted)
-                    .map(|binding| (binding, false)),
-            )
-            .collect();
-        let method = |&(binding, is_added): &(&Binding, bool), no_wait| {
-            let (routing_key, arguments) = binding.clone();
-            let destination = self.inner(self.letter);
-            let source = self.link.remote.clone();
-            match is_added {
-                true => Method::ExchangeBind {
-                    destination,
-                    source,
-                    routing_key,
-                    no_wait,
-                    arguments,
-                },
-                false => Method::ExchangeUnbind {
-                    destination,
-                    source,
-                    routing_key,
-                    no_wait,
-                    arguments,
-                },
-            }
-        };
-        for changes in changes.chunks(BINDINGS_AT_ONCE) {
-            upstream.call_all(changes, method).await?;
+        let additions = wanted.difference(&self.bound).map(BindingChange::Add);
+        let removals = self.bound.difference(&wanted).map(BindingChange::Remove);
+        let changes: Vec<_> = additions.chain(removals).collect();
+        for batch in changes.chunks(BINDINGS_AT_ONCE) {
+            upstream
+                .call_all(batch, |change, no_wait| {
+                    self.binding_method(change, no_wait)
+                })
+                .await?;
         }
         self.bound = wanted;
         Ok(())
+    }
+
+    /// The AMQP method that makes a change of the inner exchange's bindings.
+    fn binding_method(&self, change: &BindingChange<'_>, no_wait: bool) -> Method {
+        let destination = self.inner_name(self.letter);
+        let source = self.link.remote.clone();
+        match change {
+            BindingChange::Add((routing_key, arguments)) => Method::ExchangeBind {
+                destination,
+                source,
+                routing_key: routing_key.clone(),
+                no_wait,
+                arguments: arguments.clone(),
+            },
+            BindingChange::Remove((routing_key, arguments)) => Method::ExchangeUnbind {
+                destination,
+                source,
+                routing_key: routing_key.clone(),
+                no_wait,
+                arguments: arguments.clone(),
+            },
+        }
     }
 
     /// Keeps the upstream's bindings like the local ones, on a second connection, so that messages
@@ -368,7 +423,10 @@ impl<'a> ExchangeLink<'a> {
         let mut control = None;
         let mut used_at = Instant::now();
         loop {
-            control.take_if(|_| used_at.elapsed() >= CONTROL_IDLE);
+            if used_at.elapsed() >= CONTROL_IDLE {
+                control = None;
+            }
+
             let wanted = self.wanted_bindings();
             if wanted != self.bound || used_at.elapsed() >= CHECK_INTERVAL {
                 let upstream = match &mut control {
@@ -376,20 +434,20 @@ impl<'a> ExchangeLink<'a> {
                     None => control.insert(self.open_upstream().await?),
                 };
                 if wanted == self.bound {
-                    upstream
-                        .call(exchange_declaration(&self.inner(self.letter), None))
-                        .await?;
+                    // Nothing has changed, so this is the check that the inner exchange exists.
+                    let inner = self.inner_name(self.letter);
+                    upstream.call(exchange_declaration(&inner, None)).await?;
                 }
                 self.rebind(upstream, wanted).await?;
                 used_at = Instant::now();
             }
-            let due = used_at
-                + if control.is_some() {
-                    CONTROL_IDLE
-                } else {
-                    CHECK_INTERVAL
-                };
-            drop(timeout_at(due, routing_version.changed()).await);
+
+            let interval = if control.is_some() {
+                CONTROL_IDLE
+            } else {
+                CHECK_INTERVAL
+            };
+            let _ = timeout_at(used_at + interval, routing_version.changed()).await;
         }
     }
 }
@@ -400,20 +458,26 @@ pub(crate) async fn clean_up(dial: Dial<'_>, link: &Link) -> Result<()> {
     let names = ExchangeLink::new(dial, link, &upstream)?;
     for letter in ['A', 'B'] {
         upstream
-            .call(exchange_deletion(names.inner(letter)))
+            .call(exchange_deletion(names.inner_name(letter)))
             .await?;
     }
-    upstream.call(queue_deletion(names.queue)).await.map(drop)
+    upstream.call(queue_deletion(names.queue)).await?;
+    Ok(())
 }
 
+/// Connects an exchange link, and moves its messages until it is stopped or fails.
 pub(crate) async fn attempt_exchange(run: &Run, dial: Dial<'_>, link: &Link) -> Result<()> {
-    let (connected, bindings, is_outdated) = run
-        .unless_stopped(ExchangeLink::connect(dial, link, &run.report))
-        .await?;
-    let upstream_uri = bindings.upstream_uri.clone();
-    let upstream_cluster = bindings.upstream_cluster.clone();
+    let connect = ExchangeLink::connect(dial, link, &run.report);
+    let ConnectedLink {
+        ends,
+        link: exchange_link,
+        is_outdated,
+    } = run.unless_stopped(connect).await?;
+    let upstream_uri = exchange_link.upstream_uri.clone();
+    let upstream_cluster = exchange_link.upstream_cluster.clone();
+
     // The upstream's exchange may be a fanout, which lets everything through.
-    let filter = HopFilter::from_arguments(&bindings.inner_arguments());
+    let filter = HopFilter::from_arguments(&exchange_link.inner_arguments());
     let edit = |message: &mut Message| {
         let mut hop = Table::new();
         hop.insert("uri", upstream_uri.shown.clone());
@@ -426,12 +490,17 @@ pub(crate) async fn attempt_exchange(run: &Run, dial: Dial<'_>, link: &Link) -> 
         message.edit_headers(|headers| {
             let is_admitted = filter.admits(Some(headers), &Work::default());
             prepend(headers, RECEIVED_FROM, hop);
-            is_admitted
+            if is_admitted {
+                Disposition::Forward
+            } else {
+                Disposition::Discard
+            }
         })
     };
-    Box::pin(run.pump(connected, edit, bindings.follow_bindings(is_outdated))).await
+    Box::pin(run.pump(ends, edit, exchange_link.follow_bindings(is_outdated))).await
 }
 
+/// Connects a queue link, and moves its messages until it is stopped or fails.
 pub(crate) async fn attempt_queue(run: &Run, dial: Dial<'_>, link: &Link) -> Result<()> {
     let connected = run.unless_stopped(connect_queue(dial, link)).await?;
     let uri = connected.source.uri.shown.clone();
@@ -443,6 +512,8 @@ pub(crate) async fn attempt_queue(run: &Run, dial: Dial<'_>, link: &Link) -> Res
     .await
 }
 
+/// Opens both ends of a queue link, declares the upstream's queue if it is missing, and subscribes
+/// to the demand of the local queue's consumers.
 async fn connect_queue(dial: Dial<'_>, link: &Link) -> Result<Connected> {
     let (mut source, destination) = open_ends(dial, link).await?;
     if !source.has_capability("consumer_priorities") {
@@ -450,11 +521,7 @@ async fn connect_queue(dial: Dial<'_>, link: &Link) -> Result<Connected> {
             "the upstream does not support consumer priorities",
         ));
     }
-    if source
-        .find(declaration(&link.remote, None))
-        .await?
-        .is_none()
-    {
+    if !source.exists(declaration(&link.remote, None)).await? {
         let catalog = dial.context.catalog();
         let local = catalog.expect_queue(dial.vhost, &link.local)?;
         let flags = (local.declared_durable, local.auto_delete);
@@ -466,6 +533,7 @@ async fn connect_queue(dial: Dial<'_>, link: &Link) -> Result<Connected> {
             ))
             .await?;
     }
+
     let group = dial
         .context
         .catalog()
@@ -476,6 +544,7 @@ async fn connect_queue(dial: Dial<'_>, link: &Link) -> Result<Connected> {
         .shared
         .directory
         .deliver_always(group, Inbound::WatchDemand(demand_tx));
+
     // The upstream's own consumers go first, and a link is no demand for another link.
     let plan = plan(
         link,
@@ -490,23 +559,31 @@ async fn connect_queue(dial: Dial<'_>, link: &Link) -> Result<Connected> {
     })
 }
 
-fn edit_for_queue(link: &Link, message: &mut Message, uri: &str) -> Result<bool> {
+/// Addresses a message from the upstream at `uri` to a queue link's local queue, and records its
+/// original address and this hop in its headers.
+fn edit_for_queue(link: &Link, message: &mut Message, uri: &str) -> Result<Disposition> {
     let local = &link.local;
     let remote = &link.remote;
     let is_repeat = message.is_repeat;
     let exchange = message.exchange.clone();
     let routing_key = message.routing_key.clone();
     message.readdress(remote, local)?;
+
     // An earlier link may have replaced the address. After a death, its headers may be outdated.
     if message.note.is_none() && message.may_have(ORIGINAL_KEY) && !message.may_have("x-death") {
         let headers = message.headers()?;
-        if let [Some(exchange), Some(key)] =
-            [ORIGINAL_EXCHANGE, ORIGINAL_KEY].map(|name| headers.get(name)?.as_str())
-            && !exchange.is_empty()
+        if let Some(original_exchange) = headers.get(ORIGINAL_EXCHANGE).and_then(Value::as_str)
+            && let Some(original_key) = headers.get(ORIGINAL_KEY).and_then(Value::as_str)
+            && !original_exchange.is_empty()
         {
-            message.note_address(exchange, key, headers.get("x-original-cc"));
+            message.note_address(
+                original_exchange,
+                original_key,
+                headers.get("x-original-cc"),
+            );
         }
     }
+
     message.note.get_or_insert_default().keeps_deaths = true;
     message.queue = Some(local.clone());
     drop_untrusted_user_id(message, link)?;
@@ -518,30 +595,38 @@ fn edit_for_queue(link: &Link, message: &mut Message, uri: &str) -> Result<bool>
         if let Some(keys) = headers.remove("CC") {
             headers.insert("x-original-cc", keys);
         }
-        let mut hops = headers
-            .get(RECEIVED_FROM)
-            .and_then(Value::as_array)
-            .unwrap_or_default()
-            .to_vec();
-        let is_same = |hop: &mut Value| {
-            hop.as_table()
-                .is_some_and(|hop| has_text(hop, "uri", uri) && has_text(hop, "queue", remote))
-        };
-        let visits = hops
-            .extract_if(.., is_same)
-            .filter_map(|hop| hop.as_table()?.get("visit-count")?.as_i64())
-            .max();
-        let mut hop = Table::new();
-        hop.insert("uri", uri.to_owned());
-        hop.insert("queue", remote.clone());
-        hop.insert("redelivered", is_repeat);
-        hop.insert("visit-count", visits.unwrap_or(0).saturating_add(1));
-        hops.insert(0, hop.into());
-        headers.insert(RECEIVED_FROM, hops);
-        true
-    })
+        record_visit(headers, uri, remote, is_repeat);
+    })?;
+    Ok(Disposition::Forward)
 }
 
+/// Puts a hop from the upstream's `queue` first in a message's `x-received-from`. It replaces the
+/// earlier hops from that queue, and counts them.
+fn record_visit(headers: &mut Table, uri: &str, queue: &ShortStr, is_repeat: bool) {
+    let mut hops = headers
+        .get(RECEIVED_FROM)
+        .and_then(Value::as_array)
+        .unwrap_or_default()
+        .to_vec();
+    let is_from_queue = |hop: &mut Value| {
+        hop.as_table()
+            .is_some_and(|hop| has_text(hop, "uri", uri) && has_text(hop, "queue", queue))
+    };
+    let earlier_visits = hops
+        .extract_if(.., is_from_queue)
+        .filter_map(|hop| hop.as_table()?.get("visit-count")?.as_i64())
+        .max();
+
+    let mut hop = Table::new();
+    hop.insert("uri", uri.to_owned());
+    hop.insert("queue", queue.clone());
+    hop.insert("redelivered", is_repeat);
+    hop.insert("visit-count", earlier_visits.unwrap_or(0).saturating_add(1));
+    hops.insert(0, hop.into());
+    headers.insert(RECEIVED_FROM, hops);
+}
+
+/// The plan for a link's pump, which consumes from the upstream's `queue` with these `arguments`.
 fn plan(link: &Link, queue: &ShortStr, arguments: Table) -> Plan {
     let tag = link.upstream.consumer_tag.clone();
     let prefetch = link.upstream.flow.prefetch;
@@ -559,23 +644,23 @@ fn plan(link: &Link, queue: &ShortStr, arguments: Table) -> Plan {
     }
 }
 
-/// The upstream and the downstream.
+/// Opens a link's ends. Returns the upstream, and then the downstream, which is this cluster.
 async fn open_ends(dial: Dial<'_>, link: &Link) -> Result<(End, End)> {
     let here = Uri::parse("amqp://", dial.vhost).map_err(Error::new)?;
     let downstream = dial.open("downstream", &[here]).await?;
-    Ok((
-        dial.open("upstream", &link.upstream.uris).await?,
-        downstream,
-    ))
+    let upstream = dial.open("upstream", &link.upstream.uris).await?;
+    Ok((upstream, downstream))
 }
 
+/// Removes a message's `user_id` property, unless the upstream has `trust-user-id`.
 fn drop_untrusted_user_id(message: &mut Message, link: &Link) -> Result<()> {
-    match link.upstream.keeps_user_id {
-        true => Ok(()),
-        false => message.replace_properties(&NO_PROPERTIES, false),
+    if link.upstream.keeps_user_id {
+        return Ok(());
     }
+    message.replace_properties(&NO_PROPERTIES, false)
 }
 
+/// Whether the field `name` of a table is this text.
 fn has_text(table: &Table, name: &str, text: &str) -> bool {
     table.get(name).and_then(Value::as_str) == Some(text)
 }

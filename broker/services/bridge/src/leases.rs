@@ -36,14 +36,16 @@ const SUBMITTED_MAX: usize = 256;
 pub struct Facts<'a> {
     pub now_ms: u64,
     pub catalog: Arc<Catalog>,
-    /// Includes this node. A node with a sick disk counts as unreachable, because it might never
-    /// release a lease.
+    /// The reachable nodes, including this one. A node with a sick disk counts as unreachable,
+    /// because it might never release a lease.
     pub reachable: Vec<NodeId>,
+    /// Tells whether this node leads a group.
     pub leads: &'a dyn Fn(GroupId) -> bool,
     /// The node is shutting down, or has no majority.
     pub is_retiring: bool,
 }
 
+/// What [`Leases`] asks its shell to do. A number is that of a bridge.
 #[derive(Debug)]
 pub enum Effect {
     Submit(Box<Change>),
@@ -56,9 +58,10 @@ pub enum Effect {
     CleanUp(u64, Box<Bridge>, Option<Box<Bridge>>),
 }
 
+/// How a bridge is to stop. The greater variant overrides the lesser.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stop {
-    /// First pass on what was taken.
+    /// First pass on the messages that were taken from the source.
     Orderly,
     /// Publish nothing more: another node has the bridge.
     Fenced,
@@ -69,12 +72,27 @@ pub enum Stop {
 pub struct Assignment {
     pub bridge: Bridge,
     pub holder: LeaseHolder,
-    /// A shovel's parameter.
+    /// The parameter that defines a shovel and stores its checkpoint; `None` for a federation link.
     parameter: Option<Arc<Parameter>>,
 }
 
 impl Assignment {
-    /// Where the bridge goes on.
+    fn new(bridge: &Bridge, holder: LeaseHolder, catalog: &Catalog) -> Self {
+        let parameter = if bridge.key.starts_with(SHOVEL) {
+            catalog
+                .parameter(&bridge.vhost, SHOVEL, &bridge.name)
+                .cloned()
+        } else {
+            None
+        };
+        Self {
+            bridge: bridge.clone(),
+            holder,
+            parameter,
+        }
+    }
+
+    /// The stored checkpoint from which the bridge resumes; an empty one if it has none.
     pub fn checkpoint(&self) -> Checkpoint {
         self.parameter
             .as_ref()
@@ -91,7 +109,8 @@ impl Assignment {
         self.store(Some(checkpoint), None)
     }
 
-    /// See [`LeaseStep::Record`].
+    /// The change that stores a shovel's checkpoint and substitute queue in its parameter, by a
+    /// [`LeaseStep::Record`]. `None` for a federation link.
     pub(crate) fn store(
         &self,
         checkpoint: Option<Checkpoint>,
@@ -110,20 +129,23 @@ impl Assignment {
     }
 }
 
+/// Decides which bridge leases this node takes and releases, and which bridges it runs.
 pub struct Leases {
-    own: NodeIncarnation,
-    /// What `entries` follow from.
+    this_node: NodeIncarnation,
+    /// The catalog from which `entries` were last updated.
     catalog: Arc<Catalog>,
     /// By the bridges' numbers.
     entries: BTreeMap<u64, Entry>,
 }
 
+/// What this node knows about one bridge.
 #[derive(Default)]
 struct Entry {
-    /// `None` once it is removed.
+    /// The present definition; `None` once the bridge is removed.
     bridge: Option<Bridge>,
     /// A former definition that has left a queue at its source.
     obsolete: Option<Bridge>,
+    /// The group of the local queue on whose leader the bridge belongs.
     group: Option<GroupId>,
     lease: BridgeLease,
     task: Option<Task>,
@@ -136,120 +158,96 @@ struct Entry {
     deposed_ms: Option<u64>,
 }
 
+/// A task on this node that runs a bridge, or cleans up after one.
 #[derive(Default)]
 struct Task {
+    /// The definition has changed, or an operator has asked for a restart.
     is_outdated: bool,
+    /// How the task has been told to stop, if it has.
     stop: Option<Stop>,
 }
 
+/// A node that is live and reachable, and so could run bridges.
+struct Candidate {
+    process: NodeIncarnation,
+    is_draining: bool,
+}
+
 impl Leases {
-    pub fn new(own: NodeIncarnation) -> Self {
+    pub fn new(this_node: NodeIncarnation) -> Self {
         Self {
-            own,
+            this_node,
             catalog: Arc::default(),
             entries: BTreeMap::new(),
         }
     }
 
+    /// Records that the task of an [`Effect::Start`] or [`Effect::CleanUp`] has ended.
     pub fn on_ended(&mut self, number: u64) {
         self.entries.entry(number).or_default().task = None;
     }
 
     /// Restarts the bridge with this key, if it runs here.
     pub fn restart(&mut self, key: &str) {
-        if let Some(Entry {
-            task: Some(task), ..
-        }) = self.entries.get_mut(&number_of(key))
+        if let Some(entry) = self.entries.get_mut(&number_of(key))
+            && let Some(task) = &mut entry.task
         {
             task.is_outdated = true;
         }
     }
 
+    /// Whether this node holds the lease of any bridge.
     pub fn has_leases(&self) -> bool {
         self.entries
             .values()
-            .any(|entry| entry.lease.holder == Some(self.own))
+            .any(|entry| entry.lease.holder == Some(self.this_node))
     }
 
-    /// To be called when the facts may have changed.
+    /// Decides which bridges to start and stop, and which leases to take and release. Call it
+    /// whenever the facts may have changed.
     pub fn decide(&mut self, facts: &Facts<'_>) -> Vec<Effect> {
         if !Arc::ptr_eq(&self.catalog, &facts.catalog) {
-            self.read(facts);
+            self.update_entries(facts);
         }
-        let own = self.own;
+        let this_node = self.this_node;
         let now_ms = facts.now_ms;
-        let mut effects = Vec::new();
-        let nodes = facts
-            .reachable
-            .iter()
-            .filter_map(|id| facts.catalog.node(*id).filter(|node| node.live));
-        let nodes: Vec<_> = nodes.map(|node| (node.process, node.draining)).collect();
-        let is_on_its_way = |entry: &Entry| {
-            entry
-                .submitted
-                .as_ref()
-                .is_some_and(|(_, at_ms)| now_ms < at_ms + RESUBMIT_MS)
-        };
-        let mut submitted = self
-            .entries
-            .values()
-            .filter(|entry| is_on_its_way(entry))
+        let candidates = candidates(facts);
+        let entries = self.entries.values();
+        let mut pending_changes = entries
+            .filter(|entry| entry.has_pending_change(now_ms))
             .count();
+
+        let mut effects = Vec::new();
         for (&number, entry) in &mut self.entries {
-            let rank = |(process, drains): &&(NodeIncarnation, bool)| {
-                (!drains, weight(number, process.node))
-            };
-            let is_chosen = || {
-                nodes
-                    .iter()
-                    .max_by_key(rank)
-                    .is_some_and(|(process, _)| *process == own)
-            };
-            let is_holder = entry.lease.holder == Some(own);
-            let stays = entry.bridge.as_ref().is_some_and(is_sticky)
-                && entry
-                    .lease
-                    .holder
-                    .is_some_and(|holder| nodes.contains(&(holder, false)));
-            let belongs_here = !facts.is_retiring
-                && if stays {
-                    is_holder
-                } else {
-                    entry.group.map_or_else(is_chosen, facts.leads)
-                };
-            entry.wanted_since_ms = entry
-                .wanted_since_ms
-                .or(Some(now_ms))
-                .filter(|_| belongs_here);
-            let step = if let Some(task) = &mut entry.task {
-                let stop = match is_holder {
-                    true => (task.is_outdated || !belongs_here).then_some(Stop::Orderly),
-                    false => Some(Stop::Fenced),
-                };
-                if stop > task.stop {
-                    task.stop = stop;
-                    effects.extend(stop.map(|stop| Effect::Stop(number, stop)));
+            let is_holder = entry.lease.holder == Some(this_node);
+            let belongs_here = entry.belongs_here(number, this_node, &candidates, facts);
+            if belongs_here {
+                entry.wanted_since_ms.get_or_insert(now_ms);
+            } else {
+                entry.wanted_since_ms = None;
+            }
+
+            if let Some(task) = &mut entry.task {
+                let stop = task.due_stop(is_holder, belongs_here);
+                if let Some(stop) = stop
+                    && Some(stop) > task.stop
+                {
+                    task.stop = Some(stop);
+                    effects.push(Effect::Stop(number, stop));
                 }
-                None
-            } else if is_holder {
+                continue;
+            }
+
+            let step = if is_holder {
                 entry.use_lease(number, belongs_here, &facts.catalog, &mut effects)
             } else {
-                let has_passed = |since_ms| since_ms + HANDOVER_MS <= now_ms;
-                let is_gone = |holder| nodes.iter().all(|(process, _)| *process != holder);
-                let is_free = entry.lease.holder.is_none_or(|holder| {
-                    is_gone(holder) && entry.deposed_ms.is_none_or(has_passed)
-                });
-                entry
-                    .deposed_ms
-                    .take_if(|_| entry.lease.holder.is_none_or(|holder| !is_gone(holder)));
-                entry
-                    .wanted_since_ms
-                    .filter(|since_ms| is_free || has_passed(*since_ms))
-                    .map(|_| LeaseStep::Take(own))
+                entry.contend_for_lease(this_node, &candidates, now_ms)
             };
-            if let Some(step) = step.filter(|_| !is_on_its_way(entry) && submitted < SUBMITTED_MAX)
+            if let Some(step) = step
+                && !entry.has_pending_change(now_ms)
+                && pending_changes < SUBMITTED_MAX
             {
-                submitted += 1;
+                pending_changes += 1;
                 entry.submitted = Some((step.clone(), now_ms));
                 effects.push(Effect::Submit(Box::new(Change::BridgeLease {
                     bridge: number,
@@ -261,98 +259,200 @@ impl Leases {
         effects
     }
 
-    fn read(&mut self, facts: &Facts<'_>) {
+    /// Brings the entries up to date with the definitions and leases of a new catalog.
+    fn update_entries(&mut self, facts: &Facts<'_>) {
         self.catalog = Arc::clone(&facts.catalog);
-        let defined = definition::bridges(&self.catalog)
+        let mut definitions: BTreeMap<u64, Bridge> = definition::bridges(&self.catalog)
             .into_iter()
-            .map(|bridge| (number_of(&bridge.key), bridge));
-        let mut defined = BTreeMap::from_iter(defined);
-        let leases = BTreeMap::from_iter(self.catalog.bridge_leases());
-        for number in defined.keys().chain(leases.keys()) {
+            .map(|bridge| (number_of(&bridge.key), bridge))
+            .collect();
+        let leases: BTreeMap<u64, BridgeLease> = self.catalog.bridge_leases().collect();
+        for number in definitions.keys().chain(leases.keys()) {
             self.entries.entry(*number).or_default();
         }
-        self.entries.retain(|number, entry| {
-            let bridge = defined.remove(number);
+
+        for (number, entry) in &mut self.entries {
             let lease = leases.get(number).copied().unwrap_or_default();
-            if lease != entry.lease {
-                if entry.lease.holder == Some(self.own) && entry.submitted.is_none() {
-                    entry.deposed_ms = Some(facts.now_ms);
-                }
-                entry.lease = lease;
-                entry.submitted = None;
-                entry.wanted_since_ms = None;
-            }
+            entry.update_lease(lease, self.this_node, facts.now_ms);
+
+            let bridge = definitions.remove(number);
             entry.group = bridge
                 .as_ref()
                 .and_then(|bridge| local_queue(&self.catalog, bridge));
-            if bridge != entry.bridge {
-                entry
-                    .task
-                    .iter_mut()
-                    .for_each(|task| task.is_outdated = true);
-                let former = [
-                    entry.obsolete.take(),
-                    std::mem::replace(&mut entry.bridge, bridge),
-                ];
-                // Any node may have to clean up after a removal, but only the holder after an edit.
-                if entry.bridge.is_none() || lease.holder == Some(self.own) {
-                    entry.obsolete = former
-                        .into_iter()
-                        .flatten()
-                        .find(|former| leaves_queue(former, entry.bridge.as_ref()));
-                }
-            }
-            entry.bridge.is_some() || entry.task.is_some() || lease.epoch > 0
+            entry.update_definition(bridge, self.this_node);
+        }
+        self.entries.retain(|_, entry| {
+            entry.bridge.is_some() || entry.task.is_some() || entry.lease.epoch > 0
         });
     }
 }
 
+impl Task {
+    /// How the task has to stop; `None` if it may go on.
+    fn due_stop(&self, is_holder: bool, belongs_here: bool) -> Option<Stop> {
+        if !is_holder {
+            Some(Stop::Fenced)
+        } else if self.is_outdated || !belongs_here {
+            Some(Stop::Orderly)
+        } else {
+            None
+        }
+    }
+}
+
 impl Entry {
+    /// Takes over the lease from the catalog. A changed lease voids what this node has asked for.
+    fn update_lease(&mut self, lease: BridgeLease, this_node: NodeIncarnation, now_ms: u64) {
+        if lease == self.lease {
+            return;
+        }
+        let is_deposed = self.lease.holder == Some(this_node) && self.submitted.is_none();
+        if is_deposed {
+            self.deposed_ms = Some(now_ms);
+        }
+        self.lease = lease;
+        self.submitted = None;
+        self.wanted_since_ms = None;
+    }
+
+    /// Takes over the definition from the catalog, and remembers a former one that needs a
+    /// clean-up.
+    fn update_definition(&mut self, bridge: Option<Bridge>, this_node: NodeIncarnation) {
+        if bridge == self.bridge {
+            return;
+        }
+        if let Some(task) = &mut self.task {
+            task.is_outdated = true;
+        }
+
+        let obsolete = self.obsolete.take();
+        let replaced = std::mem::replace(&mut self.bridge, bridge);
+        // Any node may have to clean up after a removal, but only the holder after an edit.
+        if self.bridge.is_none() || self.lease.holder == Some(this_node) {
+            let mut formers = [obsolete, replaced].into_iter().flatten();
+            self.obsolete = formers.find(|former| leaves_queue(former, self.bridge.as_ref()));
+        }
+    }
+
+    /// Whether this node has submitted a change of the lease too recently to submit another.
+    fn has_pending_change(&self, now_ms: u64) -> bool {
+        self.submitted
+            .as_ref()
+            .is_some_and(|(_, submitted_ms)| now_ms < submitted_ms + RESUBMIT_MS)
+    }
+
+    /// Whether this node should run the bridge, by the rules in the module's documentation.
+    fn belongs_here(
+        &self,
+        number: u64,
+        this_node: NodeIncarnation,
+        candidates: &[Candidate],
+        facts: &Facts<'_>,
+    ) -> bool {
+        if facts.is_retiring {
+            return false;
+        }
+
+        if self.bridge.as_ref().is_some_and(is_sticky)
+            && let Some(holder) = self.lease.holder
+            && candidates
+                .iter()
+                .any(|node| node.process == holder && !node.is_draining)
+        {
+            return holder == this_node;
+        }
+
+        if let Some(group) = self.group {
+            return (facts.leads)(group);
+        }
+        let chosen = candidates
+            .iter()
+            .max_by_key(|node| (!node.is_draining, weight(number, node.process.node)));
+        chosen.is_some_and(|node| node.process == this_node)
+    }
+
+    /// For a node that is not the holder: returns the step that takes the lease, if the node wants
+    /// the lease and either it is free or its holder has had the time to hand it over.
+    fn contend_for_lease(
+        &mut self,
+        this_node: NodeIncarnation,
+        candidates: &[Candidate],
+        now_ms: u64,
+    ) -> Option<LeaseStep> {
+        let is_handover_overdue = |since_ms| since_ms + HANDOVER_MS <= now_ms;
+        let is_holder_gone = self
+            .lease
+            .holder
+            .is_some_and(|holder| candidates.iter().all(|node| node.process != holder));
+
+        let is_free = if is_holder_gone {
+            self.deposed_ms.is_none_or(is_handover_overdue)
+        } else {
+            self.deposed_ms = None;
+            self.lease.holder.is_none()
+        };
+        let wanted_since_ms = self.wanted_since_ms?;
+        let may_take = is_free || is_handover_overdue(wanted_since_ms);
+        may_take.then_some(LeaseStep::Take(this_node))
+    }
+
     /// Starts the next task of a holder that has none, or returns how it gives up its lease.
     fn use_lease(
         &mut self,
         number: u64,
         belongs_here: bool,
         catalog: &Catalog,
-        out: &mut Vec<Effect>,
+        effects: &mut Vec<Effect>,
     ) -> Option<LeaseStep> {
+        assert!(self.task.is_none(), "a bridge has one task at a time");
         // A release that is on its way would end a new task.
         if let Some((step, _)) = &self.submitted {
             return Some(step.clone());
         }
-        out.push(match (self.obsolete.take(), &self.bridge) {
-            (Some(obsolete), next) => {
-                Effect::CleanUp(number, Box::new(obsolete), next.clone().map(Box::new))
+
+        if let Some(obsolete) = self.obsolete.take() {
+            let successor = self.bridge.clone().map(Box::new);
+            effects.push(Effect::CleanUp(number, Box::new(obsolete), successor));
+        } else {
+            let Some(bridge) = &self.bridge else {
+                return Some(LeaseStep::Forget);
+            };
+            if !belongs_here {
+                return Some(LeaseStep::Release);
             }
-            (None, None) => return Some(LeaseStep::Forget),
-            (None, Some(_)) if !belongs_here => return Some(LeaseStep::Release),
-            (None, Some(bridge)) => Effect::Start(Box::new(Assignment {
-                bridge: bridge.clone(),
-                holder: LeaseHolder {
-                    bridge: number,
-                    epoch: self.lease.epoch,
-                },
-                parameter: catalog
-                    .parameter(&bridge.vhost, SHOVEL, &bridge.name)
-                    .filter(|_| bridge.key.starts_with(SHOVEL))
-                    .cloned(),
-            })),
-        });
+            let holder = LeaseHolder {
+                bridge: number,
+                epoch: self.lease.epoch,
+            };
+            let assignment = Assignment::new(bridge, holder, catalog);
+            effects.push(Effect::Start(Box::new(assignment)));
+        }
         self.task = Some(Task::default());
         None
     }
 }
 
-/// A short form of a key, or of another text.
-pub(crate) fn number_of(key: &str) -> u64 {
-    u64::from_be_bytes(
-        *Sha256::digest(key)
-            .first_chunk()
-            .expect("a digest has 32 bytes"),
-    )
+/// The nodes that could run bridges now.
+fn candidates(facts: &Facts<'_>) -> Vec<Candidate> {
+    facts
+        .reachable
+        .iter()
+        .filter_map(|id| facts.catalog.node(*id))
+        .filter(|node| node.live)
+        .map(|node| Candidate {
+            process: node.process,
+            is_draining: node.draining,
+        })
+        .collect()
 }
 
-/// Mixes two numbers, as SplitMix64 does.
+/// Hashes a text to 64 bits. The hash of a bridge's key is the bridge's number in the metadata.
+pub(crate) fn number_of(key: &str) -> u64 {
+    let digest = Sha256::digest(key);
+    u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
+}
+
+/// The weight of a node for the bridge `number` in rendezvous hashing. Mixes as SplitMix64 does.
 fn weight(number: u64, node: NodeId) -> u64 {
     let mix = |bits: u64| (bits ^ (bits >> 31)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mix(mix(number ^ mix(node)))
@@ -369,28 +469,32 @@ fn is_sticky(bridge: &Bridge) -> bool {
 /// Whether `former` has a queue or a binding of its own at its source, which its successor does not
 /// use.
 fn leaves_queue(former: &Bridge, successor: Option<&Bridge>) -> bool {
-    former.halt.is_none()
-        && match (&former.job, successor.map(|successor| &successor.job)) {
-            (Job::Shovel(former), Some(Job::Shovel(next)))
-                if former.subscription() == next.subscription() =>
-            {
-                false
-            }
-            (Job::Shovel(former), _) => former.subscription().is_some(),
-            (Job::Link(link), next) => {
-                next.is_none() && link.kind == Kind::Exchange && link.upstream.cleans_up
-            }
+    if former.halt.is_some() {
+        return false;
+    }
+    match &former.job {
+        Job::Shovel(shovel) => {
+            let next_subscription = match successor.map(|successor| &successor.job) {
+                Some(Job::Shovel(next)) => next.subscription(),
+                Some(Job::Link(_)) | None => None,
+            };
+            let subscription = shovel.subscription();
+            subscription.is_some() && subscription != next_subscription
         }
+        Job::Link(link) => {
+            successor.is_none() && link.kind == Kind::Exchange && link.upstream.cleans_up
+        }
+    }
 }
 
 /// The group of the queue of this cluster that a bridge takes from, or else puts into.
 fn local_queue(catalog: &Catalog, bridge: &Bridge) -> Option<GroupId> {
-    let of = |address: &Address| {
+    let queue_at = |address: &Address| {
         let uri = address.uris.first().filter(|uri| uri.host.is_empty())?;
         catalog.queue(&uri.vhost, address.queue.as_ref()?)
     };
     let queue = match &bridge.job {
-        Job::Shovel(shovel) => of(&shovel.source).or_else(|| of(&shovel.destination)),
+        Job::Shovel(shovel) => queue_at(&shovel.source).or_else(|| queue_at(&shovel.destination)),
         Job::Link(link) if link.kind == Kind::Queue => catalog.queue(&bridge.vhost, &link.local),
         Job::Link(_) => None,
     };

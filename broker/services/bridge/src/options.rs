@@ -15,56 +15,76 @@ pub(crate) struct Options {
     pub(crate) mechanisms: Vec<&'static str>,
 }
 
+/// Why the query of a URI is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidOption {
+    #[error("{0} is not a number in its range")]
+    Number(&'static str),
+    #[error("auth_mechanism is not plain, amqplain or external")]
+    Mechanism,
+    /// A TLS option is invalid, for the reason that the TLS settings give.
+    #[error("{0}")]
+    Tls(String),
+}
+
 impl Options {
-    /// Fails if a known key has an invalid value.
-    pub(crate) fn of(uri: &Uri) -> Result<Self, String> {
-        let number = |key: &str, default: i64| {
-            let given = uri
-                .option(key)
-                .map_or(Ok(default), str::parse)
-                .map(|given| given.max(0).unsigned_abs());
-            given.map_err(|_| format!("{key} is not a number in its range"))
-        };
-        let mechanism = |name: &String| {
-            let name = name.strip_prefix("amqp_auth_mechanisms:").unwrap_or(name);
-            let known = ["PLAIN", "AMQPLAIN", "EXTERNAL"]
-                .into_iter()
-                .find(|known| known.eq_ignore_ascii_case(name));
-            known.ok_or("auth_mechanism is not plain, amqplain or external")
-        };
-        // RabbitMQ's demonstration mechanism proves the same password as the default ones.
-        let named = uri
-            .query
-            .iter()
-            .filter(|(key, name)| key == "auth_mechanism" && !name.ends_with("crdemo"));
-        let named: Vec<_> = named
-            .map(|(_, name)| mechanism(name))
-            .collect::<Result<_, _>>()?;
-        if uri.is_tls {
-            Settings::default()
-                .with_query(&uri.query)
-                .map_err(|error| error.to_string())?;
+    /// Reads the options from a URI's query. Unknown keys are ignored.
+    ///
+    /// # Errors
+    /// If a known key has an invalid value.
+    pub(crate) fn from_uri(uri: &Uri) -> Result<Self, InvalidOption> {
+        let mechanisms = read_mechanisms(uri)?;
+        if uri.is_tls
+            && let Err(error) = Settings::default().with_query(&uri.query)
+        {
+            return Err(InvalidOption::Tls(error.to_string()));
         }
-        let heartbeat_s = number("heartbeat", 10)?.try_into().unwrap_or(u16::MAX);
-        let timeout_ms = number("connection_timeout", 60_000)?;
-        let channel_max = number("channel_max", 0)?.try_into().unwrap_or(0);
-        let frame_max = number("frame_max", 0)?
-            .try_into()
-            .ok()
-            .filter(|max| (1..FRAME_MAX).contains(max));
+
+        let heartbeat_s = read_number(uri, "heartbeat", 10)?;
+        let timeout_ms = read_number(uri, "connection_timeout", 60_000)?;
+        let channel_max = read_number(uri, "channel_max", 0)?;
+        let frame_max = match u32::try_from(read_number(uri, "frame_max", 0)?) {
+            Ok(frame_max @ 1..FRAME_MAX) => frame_max,
+            _ => FRAME_MAX,
+        };
         let tuning = Tuning {
-            channel_max,
-            frame_max: frame_max.unwrap_or(FRAME_MAX),
-            heartbeat_s,
+            channel_max: channel_max.try_into().unwrap_or(0),
+            frame_max,
+            heartbeat_s: heartbeat_s.try_into().unwrap_or(u16::MAX),
         };
         Ok(Self {
             tuning,
             timeout_ms,
-            mechanisms: if named.is_empty() {
-                vec!["PLAIN", "AMQPLAIN"]
-            } else {
-                named
-            },
+            mechanisms,
         })
     }
+}
+
+/// Reads a numeric option from a URI's query. A negative number counts as 0.
+fn read_number(uri: &Uri, key: &'static str, default: u64) -> Result<u64, InvalidOption> {
+    let Some(text) = uri.option(key) else {
+        return Ok(default);
+    };
+    let number: i64 = text.parse().map_err(|_| InvalidOption::Number(key))?;
+    Ok(number.max(0).unsigned_abs())
+}
+
+/// The SASL mechanisms that a URI's query names, in its order, or else the default ones.
+fn read_mechanisms(uri: &Uri) -> Result<Vec<&'static str>, InvalidOption> {
+    let mut mechanisms = Vec::new();
+    for (key, name) in &uri.query {
+        // RabbitMQ's demonstration mechanism proves the same password as the default ones.
+        if key != "auth_mechanism" || name.ends_with("crdemo") {
+            continue;
+        }
+        let name = name.strip_prefix("amqp_auth_mechanisms:").unwrap_or(name);
+        let mechanism = ["PLAIN", "AMQPLAIN", "EXTERNAL"]
+            .into_iter()
+            .find(|known| known.eq_ignore_ascii_case(name));
+        mechanisms.push(mechanism.ok_or(InvalidOption::Mechanism)?);
+    }
+    if mechanisms.is_empty() {
+        return Ok(vec!["PLAIN", "AMQPLAIN"]);
+    }
+    Ok(mechanisms)
 }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use warren_codec::amqp091::ReplyCode;
 use warren_codec::uri::Uri;
 use warren_machines::auth::{BackendKind, Caller, Denial, Owner, Principal, Question};
-use warren_machines::metadata::{Parameter, View};
+use warren_machines::metadata::{Access, Parameter, View};
 use warren_session::logins::{Logins, Trace};
 use warren_session::session::host::Shared;
 
@@ -25,7 +25,8 @@ const FILE_OPTIONS: [&str; 3] = ["cacertfile", "certfile", "keyfile"];
 /// default.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The node's cache spares the backend most of these questions.
+/// How often an owner's access is checked again. The node's cache spares the login backend most of
+/// these questions.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Whether the end at a local URI acts as the bridge's owner, without a login.
@@ -33,7 +34,25 @@ pub(crate) fn acts_as(owner: &Principal, uri: &Uri) -> bool {
     !uri.has_user || (!uri.has_password && owner.name.as_str() == uri.user)
 }
 
-/// Why the tenant may not set the parameter, a line for each reason.
+/// Why a tenant may not use a URI or a vhost in a parameter.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    #[error("only an administrator may set {key} in \"{uri}\"")]
+    FileOption { key: &'static str, uri: String },
+    #[error("the login backend cannot check the permissions of user '{user}': see the node's log")]
+    BackendFailed { user: String },
+    #[error("user \"{user}\" may not connect to vhost \"{vhost}\"")]
+    NoVhostAccess { user: String, vhost: String },
+    #[error("{access} access to '{name}' in vhost '{vhost}' refused for user '{user}'")]
+    NoPermission {
+        access: Access,
+        name: String,
+        vhost: String,
+        user: String,
+    },
+}
+
+/// Checks whether a tenant may set a bridge's parameter. Returns a line for each reason against it.
 pub async fn refusals(
     logins: &Logins,
     view: &View,
@@ -42,150 +61,160 @@ pub async fn refusals(
 ) -> Vec<String> {
     // The questions are asked as the bridge will ask them, without the tenant's password.
     let owner = Owner::of(&tenant.principal).principal();
-    let check = Check {
+    let check = PermissionCheck {
         logins,
         view,
         owner,
-        enter: Question::Vhost(tenant.peer),
+        vhost_question: Question::Vhost(tenant.peer),
     };
-    let all = async {
-        let mut refusals = Vec::new();
-        if parameter.component == UPSTREAM {
-            refusals.extend(
-                check
-                    .ask(&check.owner, &parameter.vhost, &check.enter)
-                    .await
-                    .err(),
-            );
-        }
-        for (uris, needs) in ends(parameter) {
-            for uri in &uris {
-                refusals.extend(check.uri(uri, needs.as_ref()).await.err());
-            }
-        }
-        refusals
-    };
-    let late = |_| vec!["the login backend has not answered in time".to_owned()];
-    tokio::time::timeout(TIMEOUT, all)
-        .await
-        .unwrap_or_else(late)
+    match tokio::time::timeout(TIMEOUT, check.check_parameter(parameter)).await {
+        Ok(refusals) => refusals.iter().map(Refusal::to_string).collect(),
+        Err(_) => vec!["the login backend has not answered in time".to_owned()],
+    }
 }
 
-struct Check<'a> {
+/// Asks the login backends whether a tenant has the permissions that its bridge will need.
+struct PermissionCheck<'a> {
     logins: &'a Logins,
     view: &'a View,
     owner: Principal,
     /// The question for a virtual host, with the tenant's address.
-    enter: Question,
+    vhost_question: Question,
 }
 
-impl Check<'_> {
-    /// Checks that the owner may use a URI, and that the user of a local one has the permission
-    /// that it `needs`.
-    async fn uri(&self, uri: &Uri, needs: Option<&Question>) -> Result<(), String> {
-        if let Some(key) = FILE_OPTIONS
-            .into_iter()
-            .find(|key| uri.option(key).is_some())
-        {
-            return Err(format!(
-                "only an administrator may set {key} in \"{}\"",
-                uri.shown
-            ));
+impl PermissionCheck<'_> {
+    /// Checks all URIs of a parameter and, for an upstream, the access to its own vhost.
+    async fn check_parameter(&self, parameter: &Parameter) -> Vec<Refusal> {
+        let mut refusals = Vec::new();
+        if parameter.component == UPSTREAM {
+            let answer = self
+                .ask(&self.owner, &parameter.vhost, &self.vhost_question)
+                .await;
+            if let Err(refusal) = answer {
+                refusals.push(refusal);
+            }
         }
-        if !uri.host.is_empty() {
+        for end in ends(parameter) {
+            for uri in &end.uris {
+                if let Err(refusal) = self.check_uri(uri, end.permission.as_ref()).await {
+                    refusals.push(refusal);
+                }
+            }
+        }
+        refusals
+    }
+
+    /// Checks that the owner may use a URI, and that the user of a local URI has the `permission`.
+    async fn check_uri(&self, uri: &Uri, permission: Option<&Question>) -> Result<(), Refusal> {
+        for key in FILE_OPTIONS {
+            if uri.option(key).is_some() {
+                let uri = uri.shown.clone();
+                return Err(Refusal::FileOption { key, uri });
+            }
+        }
+        let is_remote = !uri.host.is_empty();
+        if is_remote {
             return Ok(());
         }
+
         if acts_as(&self.owner, uri) {
-            for question in std::iter::once(&self.enter).chain(needs) {
-                self.ask(&self.owner, &uri.vhost, question).await?;
+            self.ask(&self.owner, &uri.vhost, &self.vhost_question)
+                .await?;
+            if let Some(permission) = permission {
+                self.ask(&self.owner, &uri.vhost, permission).await?;
             }
         } else if self.logins.chain == [BackendKind::Internal.into()] {
             // With other backends, only the login tells who the URI's user is. That user's further
             // permissions are not disclosed to somebody who may not know the password.
-            self.ask(
-                &Principal::local(uri.user.as_str().into()),
-                &uri.vhost,
-                &self.enter,
-            )
-            .await?;
+            let user = Principal::local(uri.user.as_str().into());
+            self.ask(&user, &uri.vhost, &self.vhost_question).await?;
         }
         Ok(())
     }
 
+    /// Asks the login backends for one permission.
     async fn ask(
         &self,
         principal: &Principal,
         vhost: &str,
         question: &Question,
-    ) -> Result<(), String> {
-        let user = &principal.name;
+    ) -> Result<(), Refusal> {
         let trace = Trace::default();
+        let borrowed = question.map(String::as_str);
         let answer = self
             .logins
-            .ask(
-                self.view,
-                principal,
-                vhost,
-                question.map(String::as_str),
-                &trace,
-            )
+            .ask(self.view, principal, vhost, borrowed, &trace)
             .await;
-        answer.map_err(|denial| match (denial, question) {
-            (Denial::Failed(reason), _) => {
-                tracing::warn!(%user, %reason, "the permissions for a bridge cannot be checked");
-                format!("the login backend cannot check the permissions of user '{user}': see the node's log")
-            }
-            (_, Question::Vhost(_)) => format!("user \"{user}\" may not connect to vhost \"{vhost}\""),
-            (
-                _,
-                Question::Queue(access, name) | Question::Exchange(access, name) | Question::Topic(access, name, _),
-            ) => {
-                format!("{access} access to '{name}' in vhost '{vhost}' refused for user '{user}'")
-            }
+        let Err(denial) = answer else {
+            return Ok(());
+        };
+
+        let user = principal.name.to_string();
+        if let Denial::Failed(reason) = denial {
+            tracing::warn!(%user, %reason, "the permissions for a bridge cannot be checked");
+            return Err(Refusal::BackendFailed { user });
+        }
+        let vhost = vhost.to_owned();
+        Err(match question {
+            Question::Vhost(_) => Refusal::NoVhostAccess { user, vhost },
+            Question::Queue(access, name)
+            | Question::Exchange(access, name)
+            | Question::Topic(access, name, _) => Refusal::NoPermission {
+                access: *access,
+                name: name.clone(),
+                vhost,
+                user,
+            },
         })
     }
 }
 
-/// A tenant's bridge runs only while its owner may enter its virtual host, whomever its ends log in
-/// as.
-pub(crate) struct Lease<'a> {
+/// Keeps checking that a bridge's owner may enter the bridge's vhost. A tenant's bridge runs only
+/// while that is so, whomever its ends log in as.
+pub(crate) struct OwnerAccess<'a> {
     shared: &'a Shared,
     vhost: &'a str,
+    /// `None` for an administrator's bridge, which needs no check.
     owner: Option<Principal>,
-    renewed: Instant,
+    renewed_at: Instant,
 }
 
-impl<'a> Lease<'a> {
-    pub(crate) fn of(shared: &'a Shared, bridge: &'a Bridge) -> Self {
+impl<'a> OwnerAccess<'a> {
+    pub(crate) fn new(shared: &'a Shared, bridge: &'a Bridge) -> Self {
         Self {
             shared,
             vhost: &bridge.vhost,
             owner: bridge.user.as_ref().map(Owner::principal),
-            renewed: Instant::now(),
+            renewed_at: Instant::now(),
         }
     }
 
+    /// Checks the owner's access again.
+    ///
+    /// # Errors
+    /// If the owner has lost the permission, its credential has expired, or its login backend has
+    /// not answered for longer than the grace period.
     pub(crate) async fn renew(&mut self) -> Result<(), Error> {
-        let (Some(owner), limits) = (&self.owner, &self.shared.limits) else {
+        let Some(owner) = &self.owner else {
             return Ok(());
         };
+        let limits = &self.shared.limits;
         let view = self.shared.metadata.view();
-        let trace = &Trace::default();
-        let reason = match limits
+        let question = Question::Vhost(LOOPBACK);
+        let trace = Trace::default();
+        let answer = limits
             .logins
-            .ask(view, owner, self.vhost, Question::Vhost(LOOPBACK), trace)
-            .await
-        {
+            .ask(view, owner, self.vhost, question, &trace)
+            .await;
+
+        let is_in_grace = self.renewed_at.elapsed().as_millis() < limits.logins.grace_ms.into();
+        let reason = match answer {
             _ if owner.has_expired((limits.wall_ms)()) => "credential expired",
             Ok(()) => {
-                self.renewed = Instant::now();
+                self.renewed_at = Instant::now();
                 return Ok(());
             }
-            Err(Denial::Failed(_))
-                if self.renewed.elapsed().as_millis() < limits.logins.grace_ms.into() =>
-            {
-                return Ok(());
-            }
+            Err(Denial::Failed(_)) if is_in_grace => return Ok(()),
             Err(Denial::Failed(_)) => "its backend gives no answer",
             Err(_) => "it has no permission",
         };
@@ -193,13 +222,15 @@ impl<'a> Lease<'a> {
             "access to vhost '{}' refused for user '{}', who owns the bridge: {reason}",
             self.vhost, owner.name
         );
-        Err(Error::of_peer(
+        Err(Error::from_reply(
             ReplyCode::AccessRefused.code(),
             &format!("ACCESS_REFUSED - {text}"),
         ))
     }
 
-    pub(crate) async fn ended(&mut self) -> Error {
+    /// Renews the access periodically, and returns the first error. Without an owner, never
+    /// returns.
+    pub(crate) async fn wait_until_lost(&mut self) -> Error {
         while self.owner.is_some() {
             tokio::time::sleep(RENEWAL_INTERVAL).await;
             if let Err(error) = self.renew().await {

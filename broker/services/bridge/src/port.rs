@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
-use warren_client::Error as Client;
+use warren_client::Error as ClientError;
 use warren_codec::amqp091::{Fault, ReplyCode, ShortStr, Table, Value};
 use warren_machines::metadata::View;
 use warren_model::types::properties::{raw_ids, with_replaced};
@@ -16,8 +16,9 @@ pub use self::local::Local;
 
 mod local;
 
-const CANCELLED: &str = "the consumer was cancelled: its queue may be deleted";
-/// In place of a reply code: a delivery cannot be decoded.
+/// The reply code of an error that comes from no broker.
+const NO_CODE: u16 = 0;
+/// Stands in place of a reply code if a delivery cannot be decoded.
 const UNREADABLE: u16 = 1;
 
 /// The buffers of one end. No method waits, and the end's broker gets commands and publishes in
@@ -42,16 +43,16 @@ pub trait Port {
     /// Whether the message may be published now.
     fn has_room(&self, message: &Message) -> bool;
 
-    /// Sequence numbers start at 1. `queues` only names queues that this end has named in
-    /// [`Event::Missed`].
+    /// Publishes a message to those of its queues that `queues` allows. `queues` only names queues
+    /// that this end has named in [`Event::Missed`]. The publishes' sequence numbers start at 1.
     fn publish(&mut self, message: &mut Message, queues: Queues) -> Result<()>;
 
-    /// The metadata that a local end routes with.
+    /// The metadata that a local end routes with; `None` for an end in another broker.
     fn view(&self) -> Option<&View>;
 }
 
-/// For a source. The first three get an [`Event::Answered`], and only one of them may be on its
-/// way.
+/// What a pump tells its source. `Consume`, `Cancel` and `Count` get an [`Event::Answered`], and
+/// only one of them may be unanswered at a time.
 #[derive(Debug)]
 pub enum Command {
     Consume(Consumer),
@@ -60,23 +61,25 @@ pub enum Command {
     /// Asks for a queue's counts. The answer also shows that the earlier acknowledgements have
     /// arrived.
     Count(ShortStr),
-    /// A delivery tag, and whether all earlier ones are meant too.
+    /// Acknowledges a delivery tag and, if the flag is set, all earlier ones.
     Ack(u64, bool),
     /// Requeues this delivery and all earlier ones, without using up their delivery limits.
     GiveBack(u64),
 }
 
+/// The settings of a consumer that a source is to start.
 #[derive(Clone, Debug, Default)]
 pub struct Consumer {
     pub queue: ShortStr,
     pub tag: ShortStr,
     pub arguments: Table,
-    /// 0: no limit.
+    /// The limit for unacknowledged deliveries; 0: no limit.
     pub prefetch: u16,
-    /// With it, a local source fences the bridge's earlier holders.
+    /// The bridge's lease, by which a local source fences the bridge's earlier holders.
     pub holder: Option<LeaseHolder>,
 }
 
+/// What an end tells its pump.
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
@@ -86,19 +89,19 @@ pub enum Event {
     Delivered(Message),
     /// A delivery with a body of this size, which is more than this node accepts.
     Oversized(u64),
-    /// The counts are 0 unless they were asked for.
+    /// The source has answered a command. The counts are 0 unless it was [`Command::Count`].
     Answered {
         ready: u64,
         consumers: u64,
     },
-    /// A publish's sequence number, and whether all earlier ones are meant too.
+    /// Confirms the publish with this sequence number and, if the flag is set, all earlier ones.
     Confirmed(u64, bool),
-    /// It is not known which queues have these publishes.
+    /// Refuses the publish with this sequence number and, if the flag is set, all earlier ones. It
+    /// is not known which queues have their messages.
     Refused(u64, bool),
-    /// No queue has taken one of the unconfirmed messages. This and the next one precede the
-    /// confirm.
+    /// No queue has taken one of the unconfirmed messages. Precedes that message's confirm.
     Returned,
-    /// A local queue has not taken the publish with this sequence number.
+    /// A local queue has not taken the publish with this sequence number. Precedes its confirm.
     Missed(u64, NackCause),
 }
 
@@ -107,78 +110,97 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// Why an end has failed.
 #[derive(Clone, Debug)]
 pub struct Error {
-    /// The broker's reply code; 0 if there is none.
+    /// The broker's reply code, or [`NO_CODE`], or [`UNREADABLE`].
     code: u16,
+    /// Whether the broker has cancelled the consumer.
+    is_cancelled: bool,
     pub text: String,
 }
 
 impl Error {
     pub(crate) fn new(text: impl Into<String>) -> Self {
-        let text = text.into();
-        Self { code: 0, text }
+        Self {
+            code: NO_CODE,
+            is_cancelled: false,
+            text: text.into(),
+        }
     }
 
     /// Marks the error as that of a delivery which cannot be decoded.
-    pub(crate) fn of_delivery(self) -> Self {
+    pub(crate) fn mark_undecodable(self) -> Self {
         Self {
             code: UNREADABLE,
             ..self
         }
     }
 
-    pub(crate) fn of_peer(code: u16, text: &str) -> Self {
-        let text = format!("{code} {text}");
-        Self { code, text }
+    /// The error for a broker's reply code and reply text.
+    pub(crate) fn from_reply(code: u16, text: &str) -> Self {
+        Self {
+            code,
+            ..Self::new(format!("{code} {text}"))
+        }
     }
 
-    pub fn of_session(refusal: Refusal) -> Self {
+    /// The error for a refusal by a session of this node, worded as an AMQP client would get it.
+    pub fn from_refusal(refusal: Refusal) -> Self {
         let fault = Fault::from(refusal);
-        Self::of_peer(fault.code.code(), &fault.reply_text())
+        Self::from_reply(fault.code.code(), &fault.reply_text())
     }
 
-    pub(crate) fn of_client(error: Client) -> Self {
+    /// The error for a failure of an open connection to another broker.
+    pub(crate) fn from_client(error: ClientError) -> Self {
         match error {
-            Client::ConnectionClosed(code, text) | Client::ChannelClosed(code, text) => {
-                Self::of_peer(code, &text)
+            ClientError::ConnectionClosed(code, text) | ClientError::ChannelClosed(code, text) => {
+                Self::from_reply(code, &text)
             }
-            Client::Cancelled(_) => Self::new(CANCELLED),
-            Client::Delivery(..) => Self {
-                code: UNREADABLE,
-                text: error.to_string(),
+            ClientError::Cancelled(_) => Self {
+                is_cancelled: true,
+                ..Self::new("the consumer was cancelled: its queue may be deleted")
             },
-            Client::Closed => Self::new("the connection was closed"),
-            Client::Silent { .. } => Self::new("missed heartbeats"),
+            ClientError::Delivery(..) => Self::new(error.to_string()).mark_undecodable(),
+            ClientError::Closed => Self::new("the connection was closed"),
+            ClientError::Silent { .. } => Self::new("missed heartbeats"),
             other => std::error::Error::source(&other).unwrap_or(&other).into(),
         }
     }
 
-    /// Like [`Error::of_client`], for a peer that may be no broker at all.
-    pub(crate) fn of_handshake(error: Client) -> Self {
+    /// The error for a failure during the handshake, when the peer may be no broker at all.
+    pub(crate) fn from_handshake(error: ClientError) -> Self {
         match error {
-            Client::Frame(_) => Self::new("the peer does not speak AMQP 0-9-1 on this port"),
-            Client::Closed => Self::new("the peer has closed the connection during the handshake"),
-            other => Self::of_client(other),
+            ClientError::Frame(_) => Self::new("the peer does not speak AMQP 0-9-1 on this port"),
+            ClientError::Closed => {
+                Self::new("the peer has closed the connection during the handshake")
+            }
+            other => Self::from_client(other),
         }
     }
 
+    /// Whether a broker has answered with this reply code.
     pub(crate) fn is(&self, code: ReplyCode) -> bool {
         self.code == code.code()
     }
 
-    /// Whether a queue seems to be deleted. RabbitMQ has the same code, with another text, if the
-    /// queue's node is down.
+    /// Whether a queue seems to be deleted. RabbitMQ has the same code if the queue's node is down,
+    /// so only its reply text tells.
     pub(crate) fn is_queue_gone(&self) -> bool {
-        self.text.ends_with(CANCELLED)
-            || (self.is(ReplyCode::NotFound) && self.text.contains("no queue"))
+        self.is_cancelled || (self.is(ReplyCode::NotFound) && self.text.contains("no queue"))
+    }
+
+    /// Whether a broker has refused a declaration because the queue exists with other settings.
+    /// Only its reply text tells that from other failed preconditions.
+    pub(crate) fn is_inequivalent_declaration(&self) -> bool {
+        self.is(ReplyCode::PreconditionFailed) && self.text.contains("inequivalent")
     }
 
     /// Whether a message of the source will make each further attempt fail too.
-    pub(crate) fn is_of_message(&self) -> bool {
+    pub(crate) fn is_caused_by_message(&self) -> bool {
         self.code == UNREADABLE || self.is(ReplyCode::ContentTooLarge)
     }
 
-    pub(crate) fn at(self, place: &str) -> Self {
-        let text = format!("{place}: {}", self.text);
+    /// Puts a label in front of the text that says where the error has occurred.
+    pub(crate) fn with_label(self, label: &str) -> Self {
+        let text = format!("{label}: {}", self.text);
         Self { text, ..self }
     }
 }
@@ -204,25 +226,26 @@ pub struct Message {
     pub body: Bytes,
     /// The unedited message in AMQP 1.0's encoding, if it was published so in this cluster.
     pub(crate) sections: Option<Bytes>,
+    /// Whether the destination may already have the message.
     pub is_repeat: bool,
     /// Identifies a message of this cluster, so that its queues here take it only once.
     pub origin: Option<Origin>,
-    /// Only a local destination gets it.
+    /// Hints for the message's queues. Only a local destination gets them.
     pub(crate) note: Option<Box<BridgeNote>>,
 }
 
 impl Message {
+    /// The size of the properties and the body, in bytes.
     pub(crate) fn len(&self) -> usize {
         self.properties.len() + self.body.len()
     }
 
+    /// Decodes the message's headers; an empty table if it has none.
     pub(crate) fn headers(&self) -> Result<Table> {
-        let encoded = peek_properties(&self.properties)?.headers;
-        Ok(encoded
-            .as_ref()
-            .map(Table::decode)
-            .transpose()?
-            .unwrap_or_default())
+        match peek_properties(&self.properties)?.headers {
+            Some(encoded) => Ok(Table::decode(&encoded)?),
+            None => Ok(Table::default()),
+        }
     }
 
     /// A hash by which the message is recognized when it is delivered again. It covers the body,
@@ -257,11 +280,9 @@ impl Message {
             hasher.update(id);
         }
         hasher.update(&self.body);
+        let digest = hasher.finalize();
         Ok(u64::from_le_bytes(
-            *hasher
-                .finalize()
-                .first_chunk()
-                .expect("a digest has 32 bytes"),
+            *digest.first_chunk().expect("a digest has 32 bytes"),
         ))
     }
 
@@ -282,12 +303,15 @@ impl Message {
         } else {
             None
         };
-        if !exchange.is_empty() || *routing_key != *source || copies.is_some() {
+        let only_named_source = exchange.is_empty() && *routing_key == *source && copies.is_none();
+        if !only_named_source {
             self.note_address(&exchange, &routing_key, copies.as_ref());
         }
         Ok(())
     }
 
+    /// Notes the address by which a local queue is to dead-letter the message. `copies` is the
+    /// value of its `CC` header, with further routing keys.
     pub(crate) fn note_address(
         &mut self,
         exchange: &str,
@@ -308,6 +332,8 @@ impl Message {
             .collect();
     }
 
+    /// Decodes the headers, lets `edit` change them, and encodes them again. Returns what `edit`
+    /// returns.
     pub(crate) fn edit_headers<T>(&mut self, edit: impl FnOnce(&mut Table) -> T) -> Result<T> {
         let mut headers = self.headers()?;
         let result = edit(&mut headers);
@@ -316,7 +342,8 @@ impl Message {
         Ok(result)
     }
 
-    /// See [`with_replaced`].
+    /// Overwrites the message's properties with those that are set in the encoded `replacements`.
+    /// Removes the message's own `user_id`, unless `keep_user_id` is set.
     pub(crate) fn replace_properties(
         &mut self,
         replacements: &Bytes,

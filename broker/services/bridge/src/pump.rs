@@ -14,11 +14,11 @@
 
 use std::collections::BTreeMap;
 
-use warren_codec::amqp091::{ReplyCode, ShortStr};
+use warren_codec::amqp091::{ReplyCode, ShortStr, Table};
 use warren_machines::metadata::Checkpoint;
 
 use self::cursor::{Cursor, Verdict};
-use self::sender::Sender;
+use self::sender::{Limits, Sender};
 use crate::definition::DeleteAfter;
 use crate::port::{Command, Consumer, Error, Event, Message, Port, Result};
 use crate::status::Status;
@@ -28,18 +28,21 @@ mod sender;
 
 /// The consumer's argument and the message's header with a position in a stream.
 pub(crate) const STREAM_OFFSET: &str = "x-stream-offset";
+/// The header in which a quorum queue counts a message's failed deliveries.
 const DELIVERY_COUNT: &str = "x-delivery-count";
-/// Far below RabbitMQ's default delivery limit of 20.
+/// A bridge gives up after this many pumps in a row have failed on their first message. That is far
+/// below RabbitMQ's default delivery limit of 20.
 const STRIKES_MAX: u8 = 3;
 /// After so many messages, other bridges get a turn.
 const TURN_MESSAGES_MAX: usize = 256;
 /// How long a federated queue's pump keeps its consumer, a message or an acknowledgement while
 /// there is no demand.
 const LINGER_MS: u64 = 500;
-/// The intervals for counting the source's messages: while a checkpoint lags, while anything
-/// changes, and otherwise.
+/// The interval for counting the source's messages while the checkpoint lags.
 const CHECKPOINT_MS: u64 = 250;
+/// The interval for counting the source's messages while anything changes.
 const BACKLOG_MS: u64 = 5_000;
+/// The interval for counting the source's messages while nothing changes.
 const IDLE_BACKLOG_MS: u64 = 60_000;
 /// A pump that stops goes on publishing what it has taken for this long, and then waits as long for
 /// the confirms.
@@ -100,6 +103,7 @@ pub struct Input<'a> {
     pub is_stopping: bool,
 }
 
+/// What the shell has to do after a turn of the pump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
     /// The next turn is due at this time, or when an end or the input changes.
@@ -109,6 +113,15 @@ pub enum Next {
     Close,
 }
 
+/// What a bridge wants done with a message that it has edited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Disposition {
+    Forward,
+    /// Acknowledge the message at the source without publishing it.
+    Discard,
+}
+
+/// Moves messages from a source to a destination during one attempt of a bridge.
 pub struct Pump {
     plan: Plan,
     pub memory: Memory,
@@ -116,18 +129,18 @@ pub struct Pump {
     /// acknowledgements.
     remaining: Option<u64>,
     sender: Sender,
-    consumer: Option<Consuming>,
+    consumer: Option<ActiveConsumer>,
     /// The command that the source has not answered.
     request: Option<Request>,
-    /// When the messages were done that are not acknowledged yet, by delivery tag.
+    /// The messages that are done but not acknowledged yet: when each was done, by delivery tag.
     unacked: BTreeMap<u64, u64>,
+    /// The tag of the latest delivery; 0 before the first.
     last_tag: u64,
     /// Whether another broker has said that it counts the deliveries of the first message.
-    is_counted: bool,
+    source_counts_deliveries: bool,
     /// `None` unless the source is a stream.
     cursor: Option<Cursor>,
-    /// The source's ready messages, and when they were counted.
-    backlog: Option<(u64, u64)>,
+    backlog: Option<Backlog>,
     /// Whether the last count was like the one before, and nothing was delivered since.
     is_idle: bool,
     /// The source seemed empty before the queue's length was moved. It is counted again without a
@@ -137,26 +150,45 @@ pub struct Pump {
     stopping_since_ms: Option<u64>,
     /// Why a message cannot be passed on. The pump fails once those before it are confirmed.
     failure: Option<Error>,
-    /// The messages that are done, and how many of them the status has.
+    /// The number of messages that the destination has confirmed.
     forwarded: u64,
+    /// How many of the forwarded messages were already added to the status.
     reported: u64,
 }
 
-struct Consuming {
+/// The consumer that the pump has started at the source.
+struct ActiveConsumer {
     tag: ShortStr,
     prefetch: u16,
-    /// Its deliveries have greater tags than this.
-    after: u64,
+    /// The consumer's deliveries have greater tags than this.
+    after_tag: u64,
     started_ms: u64,
 }
 
+/// The latest count of the source's ready messages.
+#[derive(Clone, Copy)]
+struct Backlog {
+    ready: u64,
+    counted_ms: u64,
+}
+
+/// A command whose answer the pump waits for.
 enum Request {
     Consume,
     Cancel,
     Count {
+        /// [`Pump::remaining`] at the time of the question. The answer proves that the source has
+        /// all acknowledgements up to then.
         remaining: Option<u64>,
         asked_ms: u64,
     },
+}
+
+/// Whether a turn has left events in the source's buffer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Intake {
+    Exhausted,
+    MayHaveMore,
 }
 
 impl Pump {
@@ -180,7 +212,7 @@ impl Pump {
             request: None,
             unacked: BTreeMap::new(),
             last_tag: 0,
-            is_counted: false,
+            source_counts_deliveries: false,
             cursor,
             backlog: None,
             is_idle: false,
@@ -193,48 +225,56 @@ impl Pump {
         }
     }
 
-    /// Does all that is due. `edit` gives each message its destination, or returns false to drop
-    /// it. After an error, go on as after [`Next::Close`].
+    /// Does all that is due: handles confirms, takes deliveries, publishes and acknowledges. `edit`
+    /// gives each message its destination, or discards it.
+    ///
+    /// # Errors
+    /// If an end has failed, or a message cannot be passed on. Then go on as after [`Next::Close`].
     pub fn turn(
         &mut self,
-        (source, destination): (&mut impl Port, &mut impl Port),
+        source: &mut impl Port,
+        destination: &mut impl Port,
         input: &Input<'_>,
-        edit: impl FnMut(&mut Message) -> Result<bool>,
+        edit: impl FnMut(&mut Message) -> Result<Disposition>,
     ) -> Result<Next> {
-        let result = self.advance((source, destination), input, edit);
-        if !matches!(result, Ok(Next::Wake(_))) {
-            // A delivery that cannot be decoded ends a connection, which counts against all that
-            // was prefetched.
-            let may_be_undecodable = source.view().is_none()
-                && self.backlog.is_none_or(|(ready, _)| ready > 0)
-                && self.last_tag == 0;
-            let suspects_message =
-                result.is_err() && (source.check().is_ok() || may_be_undecodable);
-            let Caution {
-                suspects_message: suspected,
-                strikes,
-            } = self.memory.caution;
-            let strikes = if self.forwarded > 0 {
-                0
-            } else {
-                strikes + u8::from(result.is_err() && self.is_counted)
-            };
-            self.memory.caution = Caution {
-                suspects_message: suspected || suspects_message,
-                strikes,
-            };
-            self.acknowledge(source, 0);
-            if let Some(cursor) = &self.cursor {
-                if cursor.skips_deliveries() && result.as_ref().is_err_and(Error::is_of_message) {
-                    self.memory.skips_first_landmark = true;
-                }
-                self.save_progress();
-            }
+        let result = self.advance(source, destination, input, edit);
+        match &result {
+            Ok(Next::Wake(_)) => {}
+            Ok(Next::Close) => self.finish(source, None),
+            Err(error) => self.finish(source, Some(error)),
         }
         result
     }
 
-    /// The source was closed in order, so it has all acknowledgements.
+    /// Ends the last turn: acknowledges all that is done, and leaves to the next pump what this one
+    /// has learned.
+    fn finish(&mut self, source: &mut impl Port, error: Option<&Error>) {
+        // A delivery that cannot be decoded ends a connection, which counts against all that was
+        // prefetched.
+        let is_remote = source.view().is_none();
+        let may_have_messages = self.backlog.is_none_or(|backlog| backlog.ready > 0);
+        let may_be_undecodable = is_remote && may_have_messages && self.last_tag == 0;
+
+        let caution = &mut self.memory.caution;
+        if error.is_some() && (source.check().is_ok() || may_be_undecodable) {
+            caution.suspects_message = true;
+        }
+        if self.forwarded > 0 {
+            caution.strikes = 0;
+        } else if error.is_some() && self.source_counts_deliveries {
+            caution.strikes += 1;
+        }
+
+        self.acknowledge(source, 0);
+        if let Some(cursor) = &self.cursor {
+            if cursor.skips_deliveries() && error.is_some_and(Error::is_caused_by_message) {
+                self.memory.skips_first_landmark = true;
+            }
+            self.save_progress();
+        }
+    }
+
+    /// Records that the source was closed in order, and so has all acknowledgements.
     pub fn on_closed(&mut self) {
         self.save_progress();
     }
@@ -248,195 +288,219 @@ impl Pump {
         }
     }
 
+    /// Performs the steps of a turn, and decides when the next one is due.
     fn advance(
         &mut self,
-        (source, destination): (&mut impl Port, &mut impl Port),
+        source: &mut impl Port,
+        destination: &mut impl Port,
         input: &Input<'_>,
-        edit: impl FnMut(&mut Message) -> Result<bool>,
+        edit: impl FnMut(&mut Message) -> Result<Disposition>,
     ) -> Result<Next> {
         let now_ms = input.now_ms;
-        self.sender.receive(destination, now_ms);
-        let done = self.sender.done.len() as u64;
-        self.unacked
-            .extend(self.sender.done.drain(..).map(|tag| (tag, now_ms)));
-        self.forwarded += done;
-        self.remaining = self.remaining.map(|remaining| remaining - done);
-        self.memory.caution.suspects_message &= done == 0;
-        if let Some(cursor) = &mut self.cursor {
-            cursor.finish_before(
-                self.sender
-                    .oldest()
-                    .map_or(u64::MAX, |(oldest, _)| oldest.tag),
-            );
-        }
+        self.take_confirms(destination, now_ms);
         destination.check()?;
-        let has_more = self.failure.is_none()
-            && self
-                .take((source, destination), input, edit)
-                .map_err(|error| self.failure = Some(error))
-                == Ok(true);
+
+        let mut intake = Intake::Exhausted;
+        if self.failure.is_none() {
+            match self.take_source_events(source, destination, input, edit) {
+                Ok(outcome) => intake = outcome,
+                Err(error) => self.failure = Some(error),
+            }
+        }
         source.check()?;
-        if self
-            .cursor
-            .as_ref()
-            .is_some_and(|cursor| cursor.has_news_for(&self.memory.checkpoint))
+        if let Some(cursor) = &self.cursor
+            && cursor.has_news_for(&self.memory.checkpoint)
         {
             self.save_progress();
         }
 
         // The demand is read after the confirms, so that it is not older than they are.
         let demand = input.demand.map(|read| read());
-        self.no_demand_since_ms = self
-            .no_demand_since_ms
-            .or(Some(now_ms))
-            .filter(|_| demand == Some(0));
-        self.stopping_since_ms = self
-            .stopping_since_ms
-            .or_else(|| input.is_stopping.then_some(now_ms));
-        let stop_ms = self
-            .stopping_since_ms
-            .map_or(u64::MAX, |since_ms| since_ms + STOP_MS);
-        if now_ms < stop_ms {
-            let limits = (
-                demand.unwrap_or(u64::MAX),
-                self.remaining.unwrap_or(u64::MAX),
-            );
+        self.update_timers(input, demand);
+        self.publish(destination, demand, now_ms)?;
+
+        let has_lingered =
+            demand.is_some() && self.linger_end_ms().is_some_and(|end_ms| end_ms <= now_ms);
+        self.adjust_consumer(source, input, demand, has_lingered);
+        self.acknowledge(source, self.acks_to_withhold(demand));
+
+        let is_quiet = self.consumer.is_none() && !self.sender.has_flights();
+        if is_quiet && has_lingered {
+            self.give_back(source);
+        }
+        if self.request.is_none() && !input.is_stopping && self.count_due_ms() <= now_ms {
+            self.request_count(source, now_ms);
+        }
+        source.check()?;
+
+        let has_nothing_to_publish = self.sender.len() == 0 || self.sender.is_refused();
+        let is_flushed = is_quiet && self.request.is_none() && has_nothing_to_publish;
+        let has_stopped = (input.is_stopping && is_flushed) || self.close_due_ms() <= now_ms;
+        if self.remaining == Some(0) || has_stopped {
+            return Ok(Next::Close);
+        }
+        if intake == Intake::MayHaveMore && self.sender.has_room() {
+            return Ok(Next::Wake(now_ms));
+        }
+        Ok(Next::Wake(self.next_wake_ms(now_ms)))
+    }
+
+    /// Handles the destination's events, and counts the messages that are done by them.
+    fn take_confirms(&mut self, destination: &mut impl Port, now_ms: u64) {
+        self.sender.receive(destination, now_ms);
+        let done = self.sender.done.len() as u64;
+        for tag in self.sender.done.drain(..) {
+            self.unacked.insert(tag, now_ms);
+        }
+
+        self.forwarded += done;
+        if let Some(remaining) = &mut self.remaining {
+            *remaining -= done;
+        }
+        if done > 0 {
+            self.memory.caution.suspects_message = false;
+        }
+        if let Some(cursor) = &mut self.cursor {
+            cursor.finish_before(self.sender.oldest_tag().unwrap_or(u64::MAX));
+        }
+    }
+
+    /// Notes since when there is no demand, and since when the pump is stopping.
+    fn update_timers(&mut self, input: &Input<'_>, demand: Option<u64>) {
+        if demand == Some(0) {
+            self.no_demand_since_ms.get_or_insert(input.now_ms);
+        } else {
+            self.no_demand_since_ms = None;
+        }
+        if input.is_stopping {
+            self.stopping_since_ms.get_or_insert(input.now_ms);
+        }
+    }
+
+    /// Publishes the messages that are due.
+    ///
+    /// # Errors
+    /// If a message cannot be passed on, and all publishes before it are answered.
+    fn publish(
+        &mut self,
+        destination: &mut impl Port,
+        demand: Option<u64>,
+        now_ms: u64,
+    ) -> Result<()> {
+        if now_ms < self.publishing_end_ms() {
+            let limits = Limits {
+                flights_max: demand.unwrap_or(u64::MAX),
+                started_max: self.remaining.unwrap_or(u64::MAX),
+            };
             if let Err(error) = self.sender.send(destination, limits, now_ms) {
                 self.failure.get_or_insert(error);
             }
         }
-        if let Some(failure) = self.failure.take_if(|_| !self.sender.has_flights()) {
-            return Err(failure);
-        }
-        let has_lingered =
-            demand.is_some() && self.linger_end_ms().is_some_and(|end_ms| end_ms <= now_ms);
-        self.steer(source, input, demand, has_lingered);
-        let prefetch = self
-            .consumer
-            .as_ref()
-            .map_or(0, |consumer| u64::from(consumer.prefetch));
-        self.acknowledge(
-            source,
-            demand.map_or(0, |demand| prefetch.saturating_sub(demand)),
-        );
-        let is_quiet = self.consumer.is_none() && !self.sender.has_flights();
-        if is_quiet
-            && has_lingered
-            && let Some(last) = self.sender.clear()
-        {
-            source.send(Command::GiveBack(last));
-        }
-        if self.request.is_none() && !input.is_stopping && self.count_due_ms() <= now_ms {
-            self.request = Some(Request::Count {
-                remaining: self.remaining,
-                asked_ms: now_ms,
-            });
-            source.send(Command::Count(self.plan.consumer.queue.clone()));
-        }
-        source.check()?;
 
-        let is_flushed = is_quiet
-            && self.request.is_none()
-            && (self.sender.len() == 0 || self.sender.is_refused());
-        let close_ms = if self.sender.has_flights() {
-            stop_ms.saturating_add(STOP_MS)
-        } else {
-            stop_ms
-        };
-        if self.remaining == Some(0) || (input.is_stopping && is_flushed) || close_ms <= now_ms {
-            return Ok(Next::Close);
+        if self.sender.has_flights() {
+            return Ok(());
         }
-        if has_more && self.sender.has_room() {
-            return Ok(Next::Wake(now_ms));
+        match self.failure.take() {
+            Some(failure) => Err(failure),
+            None => Ok(()),
         }
-        // The status has to be renewed while messages are held, or while the cursor waits for one.
-        let is_waiting = self.sender.len() > 0
-            || self
-                .cursor
-                .as_ref()
-                .and_then(Cursor::awaited_offset)
-                .is_some();
-        let renewal_ms = now_ms
-            + if is_waiting {
-                LINGER_MS
-            } else {
-                IDLE_BACKLOG_MS
-            };
-        let times = [
-            Some(close_ms),
-            Some(self.count_due_ms()),
-            self.linger_end_ms(),
-            self.sender.next_wake_ms(now_ms),
-        ];
-        Ok(Next::Wake(
-            times
-                .into_iter()
-                .flatten()
-                .filter(|at_ms| *at_ms > now_ms)
-                .fold(renewal_ms, u64::min),
-        ))
     }
 
-    /// Handles the source's events. Returns whether some may be left.
-    fn take(
+    /// Returns to the source all messages that are not done.
+    fn give_back(&mut self, source: &mut impl Port) {
+        if let Some(last_tag) = self.sender.clear() {
+            source.send(Command::GiveBack(last_tag));
+        }
+    }
+
+    /// Asks the source how many messages and consumers its queue has.
+    fn request_count(&mut self, source: &mut impl Port, now_ms: u64) {
+        self.request = Some(Request::Count {
+            remaining: self.remaining,
+            asked_ms: now_ms,
+        });
+        source.send(Command::Count(self.plan.consumer.queue.clone()));
+    }
+
+    /// Handles the source's events, as many as fit into one turn and into the sender.
+    fn take_source_events(
         &mut self,
-        (source, destination): (&mut impl Port, &impl Port),
+        source: &mut impl Port,
+        destination: &impl Port,
         input: &Input<'_>,
-        mut edit: impl FnMut(&mut Message) -> Result<bool>,
-    ) -> Result<bool> {
+        mut edit: impl FnMut(&mut Message) -> Result<Disposition>,
+    ) -> Result<Intake> {
         for _ in 0..TURN_MESSAGES_MAX {
             if !self.sender.has_room() {
                 break;
             }
             match source.next_event() {
-                Some(Event::Delivered(mut message)) if message.tag > self.last_tag => {
-                    self.is_counted |= self.last_tag == 0
-                        && source.view().is_none()
-                        && delivery_count(&message) > 0;
-                    self.last_tag = message.tag;
-                    self.is_idle = false;
-                    let verdict = match &mut self.cursor {
-                        Some(cursor) => cursor.examine(&message).map_err(Error::of_delivery)?,
-                        None => Verdict::Forward(None),
-                    };
-                    let Verdict::Forward(position) = verdict else {
-                        self.unacked.insert(message.tag, input.now_ms);
-                        continue;
-                    };
-                    if !edit(&mut message)? {
-                        self.unacked.insert(message.tag, input.now_ms);
-                        continue;
+                Some(Event::Delivered(message)) if message.tag > self.last_tag => {
+                    let is_first = self.last_tag == 0;
+                    if is_first && source.view().is_none() && delivery_count(&message) > 0 {
+                        self.source_counts_deliveries = true;
                     }
-                    if input.demand.is_some() {
-                        message.note.get_or_insert_default().needs_consumer = true;
-                    }
-                    if let Some(cursor) = &mut self.cursor
-                        && let Some(position) = position
-                    {
-                        cursor.advance(message.tag, position);
-                    }
-                    self.sender.push(message, destination, input.now_ms);
+                    self.on_delivery(message, destination, input, &mut edit)?;
                 }
                 Some(Event::Answered { ready, consumers }) => {
-                    self.on_answer((ready, consumers), input.now_ms)
+                    self.on_answer(ready, consumers, input.now_ms);
                 }
                 Some(Event::Oversized(size)) => {
                     let text =
                         format!("a message has {size} bytes, more than amqp.message_size_max");
-                    return Err(Error::of_peer(ReplyCode::ContentTooLarge.code(), &text));
+                    return Err(Error::from_reply(ReplyCode::ContentTooLarge.code(), &text));
                 }
                 Some(_) => {
                     return Err(Error::new(
                         "the source has sent a confirm, or has repeated a delivery tag",
                     ));
                 }
-                None => return Ok(false),
+                None => return Ok(Intake::Exhausted),
             }
         }
-        Ok(true)
+        Ok(Intake::MayHaveMore)
     }
 
-    fn on_answer(&mut self, (ready, consumers): (u64, u64), now_ms: u64) {
+    /// Edits a delivery and hands it to the sender. If the cursor skips it or `edit` discards it,
+    /// it is done at once.
+    fn on_delivery(
+        &mut self,
+        mut message: Message,
+        destination: &impl Port,
+        input: &Input<'_>,
+        edit: &mut impl FnMut(&mut Message) -> Result<Disposition>,
+    ) -> Result<()> {
+        self.last_tag = message.tag;
+        self.is_idle = false;
+
+        let verdict = match &mut self.cursor {
+            Some(cursor) => cursor.examine(&message).map_err(Error::mark_undecodable)?,
+            None => Verdict::Forward(None),
+        };
+        let Verdict::Forward(position) = verdict else {
+            self.unacked.insert(message.tag, input.now_ms);
+            return Ok(());
+        };
+        let disposition = edit(&mut message)?;
+        if disposition == Disposition::Discard {
+            self.unacked.insert(message.tag, input.now_ms);
+            return Ok(());
+        }
+
+        if input.demand.is_some() {
+            message.note.get_or_insert_default().needs_consumer = true;
+        }
+        if let Some(cursor) = &mut self.cursor
+            && let Some(position) = position
+        {
+            cursor.advance(message.tag, position);
+        }
+        self.sender.push(message, destination, input.now_ms);
+        Ok(())
+    }
+
+    /// Handles the source's answer to the open request. Only the answer to a count says anything.
+    fn on_answer(&mut self, ready: u64, consumers: u64, now_ms: u64) {
         let Some(Request::Count {
             remaining,
             asked_ms,
@@ -445,13 +509,15 @@ impl Pump {
             return;
         };
         // A queue without a leader answers with zeros in the end.
-        if (ready, consumers) == (0, 0) && asked_ms + BACKLOG_MS < now_ms {
+        if ready == 0 && consumers == 0 && asked_ms + BACKLOG_MS < now_ms {
             return;
         }
-        self.is_idle = self
-            .backlog
-            .replace((ready, now_ms))
-            .is_some_and(|(before, _)| before == ready);
+
+        self.is_idle = self.backlog.is_some_and(|before| before.ready == ready);
+        self.backlog = Some(Backlog {
+            ready,
+            counted_ms: now_ms,
+        });
         if self.cursor.is_some() {
             self.save_progress();
         } else {
@@ -460,19 +526,22 @@ impl Pump {
         if self.plan.delete_after != DeleteAfter::QueueLength {
             return;
         }
+
         // Messages may have expired, or an earlier holder has moved more than it has recorded.
         // Another consumer may be that holder, and still hold some.
-        let is_drained =
-            ready == 0 && self.sender.len() == 0 && consumers == u64::from(self.consumer.is_some());
-        if remaining.is_none() || (is_drained && self.seems_drained && self.consumer.is_none()) {
+        let own_consumers = u64::from(self.consumer.is_some());
+        let is_drained = ready == 0 && self.sender.len() == 0 && consumers == own_consumers;
+        let is_surely_drained = is_drained && self.seems_drained && self.consumer.is_none();
+        let is_first_count = remaining.is_none();
+        if is_first_count || is_surely_drained {
             self.remaining = Some(ready);
             self.save_progress();
         }
         self.seems_drained = is_drained && self.consumer.is_some();
     }
 
-    /// Starts or cancels the consumer, unless it is as wanted.
-    fn steer(
+    /// Starts, replaces or cancels the consumer, unless it is as wanted or a request is open.
+    fn adjust_consumer(
         &mut self,
         source: &mut impl Port,
         input: &Input<'_>,
@@ -482,73 +551,107 @@ impl Pump {
         if self.request.is_some() {
             return;
         }
-        // The next holder could not count what this one has taken.
+        // Until the queue's length is stored, the next holder could not count what this one takes.
         let is_uncounted = self.plan.delete_after == DeleteAfter::QueueLength
             && input.recorded.remaining.is_none();
         let is_paused = input.is_stopping || is_uncounted || self.seems_drained || has_lingered;
+        let is_misplaced = self.cursor.as_ref().is_some_and(Cursor::needs_new_consumer);
+        let must_cancel = is_paused || is_misplaced;
+        let limit = self.prefetch_limit(demand);
+
+        if (must_cancel || self.needs_more_prefetch(limit))
+            && let Some(old) = self.consumer.take()
+        {
+            // Where the next consumer ends the old one, no cancel is needed.
+            let may_replace = !must_cancel
+                && demand.is_none()
+                && self.sender.is_refused()
+                && source.replaces_consumer();
+            let has_had_deliveries = old.after_tag != self.last_tag;
+            if !(may_replace && has_had_deliveries) {
+                self.request = Some(Request::Cancel);
+                source.send(Command::Cancel(old.tag));
+                return;
+            }
+        }
+
+        let wants_messages = limit != Some(0) && (demand.is_none() || self.sender.len() == 0);
+        if self.consumer.is_none() && !is_paused && wants_messages {
+            self.start_consumer(source, limit, input.now_ms);
+        }
+    }
+
+    /// How many messages a consumer that starts now may prefetch; `None`: any number.
+    fn prefetch_limit(&self, demand: Option<u64>) -> Option<u64> {
+        let configured = u64::from(self.plan.consumer.prefetch);
+        let is_cautious = self.memory.caution.suspects_message && self.cursor.is_none();
         let limits = [
-            Some(u64::from(self.plan.consumer.prefetch)).filter(|prefetch| *prefetch > 0),
-            (self.memory.caution.suspects_message && self.cursor.is_none()).then_some(1),
+            (configured > 0).then_some(configured),
+            is_cautious.then_some(1),
             // What is prefetched and given back counts as redelivered.
             self.remaining,
             demand,
         ];
-        let limit = limits.into_iter().flatten().min();
-        let is_misplaced = self.cursor.as_ref().is_some_and(Cursor::needs_new_consumer);
-        let ended = self.consumer.take_if(|consumer| {
-            // A consumer's prefetch limit cannot change, but a new consumer has a new one.
-            let is_short = limit
-                .is_none_or(|limit| limit.min(u16::MAX.into()) >= 2 * u64::from(consumer.prefetch))
-                || self
-                    .sender
-                    .is_crowded(consumer.after, usize::from(consumer.prefetch / 2));
-            is_paused
-                || is_misplaced
-                || (is_short && consumer.prefetch > 0 && self.cursor.is_none())
+        limits.into_iter().flatten().min()
+    }
+
+    /// Whether a queue's consumer should be replaced in order to get more messages. A consumer's
+    /// prefetch limit cannot change, but a new consumer has a new one.
+    fn needs_more_prefetch(&self, limit: Option<u64>) -> bool {
+        let Some(consumer) = &self.consumer else {
+            return false;
+        };
+        if consumer.prefetch == 0 || self.cursor.is_some() {
+            return false;
+        }
+        let doubled = 2 * u64::from(consumer.prefetch);
+        let could_double = limit.is_none_or(|limit| limit.min(u16::MAX.into()) >= doubled);
+        let half = usize::from(consumer.prefetch / 2);
+        could_double || self.sender.is_crowded(consumer.after_tag, half)
+    }
+
+    fn start_consumer(&mut self, source: &mut impl Port, limit: Option<u64>, now_ms: u64) {
+        assert!(
+            self.request.is_none(),
+            "the source gets one request at a time"
+        );
+        let prefetch = limit.map_or(0, |limit| u16::try_from(limit).unwrap_or(u16::MAX));
+        let mut consumer = Consumer {
+            prefetch,
+            ..self.plan.consumer.clone()
+        };
+        if self.sender.is_refused() {
+            // RabbitMQ's quorum queues count what an earlier consumer with the same tag holds.
+            consumer.tag = ShortStr::cut(&format!("{}-{}", self.last_tag, consumer.tag));
+        }
+        if let Some(cursor) = &mut self.cursor {
+            cursor.place(&mut consumer);
+        }
+
+        self.consumer = Some(ActiveConsumer {
+            tag: consumer.tag.clone(),
+            prefetch: consumer.prefetch,
+            after_tag: self.last_tag,
+            started_ms: now_ms,
         });
-        let may_replace = !is_paused
-            && !is_misplaced
-            && demand.is_none()
-            && self.sender.is_refused()
-            && source.replaces_consumer();
-        if let Some(Consuming { tag, .. }) =
-            ended.filter(|ended| !may_replace || ended.after == self.last_tag)
-        {
-            self.request = Some(Request::Cancel);
-            source.send(Command::Cancel(tag));
-        } else if self.consumer.is_none()
-            && !is_paused
-            && limit != Some(0)
-            && (demand.is_none() || self.sender.len() == 0)
-        {
-            let prefetch = limit.map_or(0, |limit| u16::try_from(limit).unwrap_or(u16::MAX));
-            let mut consumer = Consumer {
-                prefetch,
-                ..self.plan.consumer.clone()
-            };
-            if self.sender.is_refused() {
-                // RabbitMQ's quorum queues count what an earlier consumer with the same tag holds.
-                consumer.tag = ShortStr::cut(&format!("{}-{}", self.last_tag, consumer.tag));
-            }
-            if let Some(cursor) = &mut self.cursor {
-                cursor.place(&mut consumer);
-            }
-            self.consumer = Some(Consuming {
-                tag: consumer.tag.clone(),
-                prefetch: consumer.prefetch,
-                after: self.last_tag,
-                started_ms: input.now_ms,
-            });
-            self.request = Some(Request::Consume);
-            source.send(Command::Consume(consumer));
+        self.request = Some(Request::Consume);
+        source.send(Command::Consume(consumer));
+    }
+
+    /// How many acknowledgements to hold back, so that the source delivers no more than the
+    /// `demand`.
+    fn acks_to_withhold(&self, demand: Option<u64>) -> u64 {
+        match (&self.consumer, demand) {
+            (Some(consumer), Some(demand)) => u64::from(consumer.prefetch).saturating_sub(demand),
+            _ => 0,
         }
     }
 
-    /// Acknowledges the messages that are done, but for the last `kept`.
-    fn acknowledge(&mut self, source: &mut impl Port, kept: u64) {
-        let oldest = self.sender.oldest().map(|(oldest, _)| oldest);
-        let mut through = None;
-        while self.unacked.len() as u64 > kept
+    /// Acknowledges the messages that are done, except for the last `withheld` of them.
+    fn acknowledge(&mut self, source: &mut impl Port, withheld: u64) {
+        let oldest_unconfirmed = self.sender.oldest_tag();
+        let mut ack_through = None;
+        while self.unacked.len() as u64 > withheld
             && let Some((tag, _)) = self.unacked.pop_first()
         {
             assert!(
@@ -556,36 +659,78 @@ impl Pump {
                 "only a delivered message is acknowledged"
             );
             assert!(
-                oldest.is_none_or(|oldest| oldest.tag != tag),
+                oldest_unconfirmed != Some(tag),
                 "an unconfirmed message is not acknowledged"
             );
-            match oldest.is_some_and(|oldest| oldest.tag < tag) {
-                true => source.send(Command::Ack(tag, false)),
-                false => through = Some(tag),
+
+            // An acknowledgement of all earlier tags must not cover an unconfirmed message.
+            if oldest_unconfirmed.is_some_and(|oldest| oldest < tag) {
+                source.send(Command::Ack(tag, false));
+            } else {
+                ack_through = Some(tag);
             }
         }
-        if let Some(tag) = through {
+        if let Some(tag) = ack_through {
             source.send(Command::Ack(tag, true));
         }
     }
 
-    fn linger_end_ms(&self) -> Option<u64> {
-        let stuck = self
-            .sender
-            .oldest()
-            .filter(|_| !self.sender.has_flights() && self.no_demand_since_ms.is_some());
-        let times = [
-            self.no_demand_since_ms,
-            self.unacked.values().next().copied(),
-            stuck.map(|(_, taken_ms)| taken_ms),
-        ];
-        times
-            .into_iter()
-            .flatten()
-            .min()
-            .map(|since_ms| since_ms + LINGER_MS)
+    /// When a stopping pump ceases to publish; `u64::MAX` unless the pump is stopping.
+    fn publishing_end_ms(&self) -> u64 {
+        self.stopping_since_ms
+            .map_or(u64::MAX, |since_ms| since_ms + STOP_MS)
     }
 
+    /// When a stopping pump closes at the latest. It waits longer while confirms are outstanding.
+    fn close_due_ms(&self) -> u64 {
+        if self.sender.has_flights() {
+            self.publishing_end_ms().saturating_add(STOP_MS)
+        } else {
+            self.publishing_end_ms()
+        }
+    }
+
+    /// The earliest time after `now_ms` at which the pump has something to do without an event.
+    fn next_wake_ms(&self, now_ms: u64) -> u64 {
+        // The status has to be renewed while messages are held, or while the cursor waits for one.
+        let awaited_offset = self.cursor.as_ref().and_then(Cursor::awaited_offset);
+        let is_waiting = self.sender.len() > 0 || awaited_offset.is_some();
+        let renewal_interval_ms = if is_waiting {
+            LINGER_MS
+        } else {
+            IDLE_BACKLOG_MS
+        };
+
+        let deadlines = [
+            Some(self.close_due_ms()),
+            Some(self.count_due_ms()),
+            self.linger_end_ms(),
+            self.sender.next_wake_ms(now_ms),
+        ];
+        deadlines
+            .into_iter()
+            .flatten()
+            .filter(|due_ms| *due_ms > now_ms)
+            .fold(now_ms + renewal_interval_ms, u64::min)
+    }
+
+    /// When a federated queue's pump has kept its consumer, an acknowledgement or a message for
+    /// [`LINGER_MS`] without demand. It then cancels the consumer and gives its messages back.
+    fn linger_end_ms(&self) -> Option<u64> {
+        let is_stuck = !self.sender.has_flights() && self.no_demand_since_ms.is_some();
+        let stuck_since_ms = if is_stuck {
+            self.sender.oldest_taken_ms()
+        } else {
+            None
+        };
+        let withheld_since_ms = self.unacked.values().next().copied();
+
+        let starts = [self.no_demand_since_ms, withheld_since_ms, stuck_since_ms];
+        let since_ms = starts.into_iter().flatten().min()?;
+        Some(since_ms + LINGER_MS)
+    }
+
+    /// When the source's messages are to be counted next.
     fn count_due_ms(&self) -> u64 {
         let interval_ms = if self.seems_drained {
             0
@@ -597,19 +742,21 @@ impl Pump {
             BACKLOG_MS
         };
         self.backlog
-            .map_or(0, |(_, counted_ms)| counted_ms + interval_ms)
+            .map_or(0, |backlog| backlog.counted_ms + interval_ms)
     }
 
-    /// Whether the destination queue has to be declared again.
+    /// Whether the destination queue was found missing since the last call, and so has to be
+    /// declared again.
     pub(crate) fn take_missing_queue(&mut self) -> bool {
         std::mem::take(&mut self.sender.is_queue_missing)
     }
 
     /// Whether the pump has gone back to the start of its source stream since the last call.
     pub(crate) fn take_rewind(&mut self) -> bool {
-        self.cursor
-            .as_mut()
-            .is_some_and(|cursor| std::mem::take(&mut cursor.has_rewound))
+        match &mut self.cursor {
+            Some(cursor) => std::mem::take(&mut cursor.has_rewound),
+            None => false,
+        }
     }
 
     /// Whether the source has accepted the consumer, or none is wanted.
@@ -627,37 +774,45 @@ impl Pump {
         self.cursor.as_ref()?.awaited_offset()
     }
 
+    /// Whether any message that the destination has refused is still being retried.
     pub fn is_refused(&self) -> bool {
         self.sender.is_refused()
     }
 
-    /// Adds what has happened since the last call.
+    /// Updates a status: adds to its counters what has happened since the last call, and sets its
+    /// gauges.
     pub(crate) fn report(&mut self, status: &mut Status, now_ms: u64) {
-        status.forwarded += self.forwarded - std::mem::replace(&mut self.reported, self.forwarded);
+        status.forwarded += self.forwarded - self.reported;
+        self.reported = self.forwarded;
         status.unroutable += std::mem::take(&mut self.sender.unroutable);
+
         status.unconfirmed = self.sender.len() as u64;
         status.oldest_unconfirmed_ms = self
             .sender
-            .oldest()
-            .map_or(0, |(_, taken_ms)| now_ms - taken_ms);
-        status.backlog = self.backlog.map(|(ready, _)| ready);
+            .oldest_taken_ms()
+            .map_or(0, |taken_ms| now_ms - taken_ms);
+        status.backlog = self.backlog.map(|backlog| backlog.ready);
         status.remaining = self.remaining;
     }
 }
 
+/// The offset that a stream has put into a delivery's headers, if there is one.
 pub(crate) fn offset_of(message: &Message) -> Result<Option<u64>> {
-    Ok(message
-        .headers()?
-        .get(STREAM_OFFSET)
-        .and_then(|offset| offset.as_i64()?.try_into().ok()))
+    let headers = message.headers()?;
+    Ok(unsigned_header(&headers, STREAM_OFFSET))
 }
 
 /// How many failed deliveries a quorum queue has counted for a message.
 pub(crate) fn delivery_count(message: &Message) -> u64 {
-    let headers = (message.is_repeat && message.may_have(DELIVERY_COUNT))
-        .then(|| message.headers().ok())
-        .flatten();
-    headers
-        .and_then(|headers| headers.get(DELIVERY_COUNT)?.as_i64()?.try_into().ok())
-        .unwrap_or(0)
+    if !message.is_repeat || !message.may_have(DELIVERY_COUNT) {
+        return 0;
+    }
+    let Ok(headers) = message.headers() else {
+        return 0;
+    };
+    unsigned_header(&headers, DELIVERY_COUNT).unwrap_or(0)
+}
+
+fn unsigned_header(headers: &Table, name: &str) -> Option<u64> {
+    headers.get(name)?.as_i64()?.try_into().ok()
 }

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 use warren_client::{self as client, CHANNEL, Connection, methods};
 use warren_codec::amqp091::{Method, ShortStr, put_content};
 
@@ -22,11 +22,13 @@ use crate::port::{Command, Consumer, Error, Event, Message, Result};
 mod dial;
 mod polling;
 
-/// The socket is not read while the bridge has not taken so many bytes of events.
+/// The socket is not read while this many bytes of events wait for the bridge.
 const EVENT_BYTES_MAX: usize = 4 << 20;
-/// The bridge must not publish while so many bytes wait for the socket.
+/// The bridge must not publish while this many bytes wait for the socket.
 const OUTPUT_BYTES_MAX: usize = 256 << 10;
+/// The size of the socket's input buffer.
 const INPUT_BYTES: usize = 64 << 10;
+/// How long the peer has to answer a call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the task waits for the answer to `connection.close`.
 const LINGER: Duration = Duration::from_secs(2);
@@ -36,18 +38,20 @@ const REPEAT_HEADER: &str = "x-shovel-redelivered";
 /// Held for each connection to another broker.
 pub(crate) type SocketPermit = Rc<()>;
 
-/// Dropping it closes the connection.
+/// A bridge's handle to its connection to another broker. Dropping it closes the connection.
 pub(crate) struct Remote {
     shared: Rc<Shared>,
     /// The consumer's tag, while there is one.
     consumer: Option<ShortStr>,
 }
 
+/// What the bridge and the connection's IO task share.
 struct Shared {
     connection: RefCell<Connection>,
     inbox: RefCell<Inbox>,
     wake_bridge: Notify,
     wake_task: Notify,
+    /// Tells the task that the [`Remote`] was dropped.
     dropped: Notify,
 }
 
@@ -58,6 +62,7 @@ struct Inbox {
     event_bytes: usize,
     /// The id of the method that answers the call in progress.
     awaited: Option<(u16, u16)>,
+    /// The answer to the call in progress, once it has arrived.
     reply: Option<Result<Method>>,
     /// The bridge takes no more events.
     is_closing: bool,
@@ -66,7 +71,8 @@ struct Inbox {
 }
 
 impl Remote {
-    /// A larger body than `body_bytes_max` becomes an [`Event::Oversized`].
+    /// Takes over an open connection, and spawns its IO task. A delivery whose body is larger than
+    /// `body_bytes_max` becomes an [`Event::Oversized`].
     pub(crate) fn start(
         mut connection: Connection,
         body_bytes_max: u64,
@@ -75,13 +81,13 @@ impl Remote {
         connection.kept_bytes_max = Some(body_bytes_max);
         connection.socket.set_input_bytes(INPUT_BYTES);
         connection.start_heartbeats();
-        let (inbox, wake_bridge, wake_task, dropped) = Default::default();
+
         let shared = Rc::new(Shared {
-            connection: connection.into(),
-            inbox,
-            wake_bridge,
-            wake_task,
-            dropped,
+            connection: RefCell::new(connection),
+            inbox: RefCell::default(),
+            wake_bridge: Notify::new(),
+            wake_task: Notify::new(),
+            dropped: Notify::new(),
         });
         actix_rt::spawn(Rc::clone(&shared).run(permit));
         Self {
@@ -103,6 +109,7 @@ impl Remote {
         self.request(method).await
     }
 
+    /// Sends a method on the channel as it is, and waits up to [`CALL_TIMEOUT`] for its answer.
     async fn request(&self, method: &Method) -> Result<Method> {
         self.shared.inbox.borrow_mut().awaited = Some(methods::reply_id(method));
         self.send(method);
@@ -115,8 +122,10 @@ impl Remote {
                 self.changed().await;
             }
         };
-        let silent = |_| Error::new(format!("{} was not answered", method.name()));
-        timeout(CALL_TIMEOUT, answer).await.map_err(silent)?
+        match timeout(CALL_TIMEOUT, answer).await {
+            Ok(reply) => reply,
+            Err(_) => Err(Error::new(format!("{} was not answered", method.name()))),
+        }
     }
 
     /// Sends a method without waiting. If the peer refuses it, the connection has failed.
@@ -127,44 +136,45 @@ impl Remote {
 
     /// From now on, [`Command::Consume`] makes this end poll the queue, of which it then is no
     /// consumer.
-    pub(crate) fn poll(&self) {
+    pub(crate) fn use_polling(&self) {
         self.shared.inbox.borrow_mut().polling = Some(Polling::default());
     }
 
     /// Sends a method that has no answer once in each `period`, for as long as the end is in use.
-    pub(crate) fn repeat(&self, method: Method, period: Duration) {
+    pub(crate) fn send_periodically(&self, method: Method, period: Duration) {
         let shared = Rc::downgrade(&self.shared);
         actix_rt::spawn(async move {
             loop {
                 sleep(period).await;
-                let Some(shared) = shared
-                    .upgrade()
-                    .filter(|shared| shared.inbox.borrow().is_in_use())
-                else {
+                let Some(shared) = shared.upgrade() else {
                     return;
                 };
+                if !shared.inbox.borrow().is_in_use() {
+                    return;
+                }
                 shared.connection.borrow_mut().send(&method);
                 shared.wake_task.notify_one();
             }
         });
     }
 
-    pub(crate) fn command(&mut self, command: Command) {
-        let is_done = self
-            .shared
-            .inbox
-            .borrow_mut()
-            .polling
-            .as_mut()
-            .is_some_and(|polling| polling.obey(&command));
-        if is_done {
-            self.shared.inbox.borrow_mut().push(Event::Answered {
-                ready: 0,
-                consumers: 0,
-            });
-            self.shared.wake_task.notify_one();
-            return;
+    /// Sends a pump's command as AMQP methods. An end that polls starts and cancels no consumer,
+    /// and answers those commands itself.
+    pub(crate) fn send_command(&mut self, command: Command) {
+        let mut inbox = self.shared.inbox.borrow_mut();
+        if let Some(polling) = &mut inbox.polling {
+            polling.on_command(&command);
+            if matches!(command, Command::Consume(_) | Command::Cancel(_)) {
+                inbox.push(Event::Answered {
+                    ready: 0,
+                    consumers: 0,
+                });
+                self.shared.wake_task.notify_one();
+                return;
+            }
         }
+        drop(inbox);
+
         let method = match command {
             Command::Consume(Consumer {
                 queue,
@@ -175,6 +185,7 @@ impl Remote {
             }) => {
                 self.send(&methods::qos(prefetch));
                 self.send(&methods::consume(queue, tag.clone(), false, arguments));
+                // The former consumer, if there is one, ends only after the new one has started.
                 let Some(consumer_tag) = self.consumer.replace(tag) else {
                     return;
                 };
@@ -230,6 +241,7 @@ impl Remote {
         Ok(())
     }
 
+    /// Whether a message may be published: the output is not full, and the peer does not block.
     pub(crate) fn has_room(&self) -> bool {
         self.connection().socket.output.len() < OUTPUT_BYTES_MAX
             && self.connection().blocked.is_none()
@@ -238,21 +250,20 @@ impl Remote {
     pub(crate) fn next_event(&self) -> Option<Event> {
         let mut inbox = self.shared.inbox.borrow_mut();
         if !inbox.has_room() {
+            // The task has stopped reading, and may be able to go on now.
             self.shared.wake_task.notify_one();
         }
-        inbox
-            .events
-            .pop_front()
-            .inspect(|event| inbox.event_bytes -= bytes_of(event))
+        let event = inbox.events.pop_front()?;
+        inbox.event_bytes -= bytes_of(&event);
+        Some(event)
     }
 
+    /// Fails if the connection or its channel has failed.
     pub(crate) fn check(&self) -> Result<()> {
-        self.shared
-            .inbox
-            .borrow()
-            .failure
-            .clone()
-            .map_or(Ok(()), Err)
+        match &self.shared.inbox.borrow().failure {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Waits until there may be new events, room or a failure.
@@ -268,7 +279,8 @@ impl Remote {
                 no_wait: true,
             });
         }
-        self.command(Command::GiveBack(0));
+        // The delivery tag 0 stands for all deliveries.
+        self.send_command(Command::GiveBack(0));
         self.shared.inbox.borrow_mut().close();
         let close = Method::ChannelClose {
             reply_code: 200,
@@ -276,7 +288,8 @@ impl Remote {
             class_id: 0,
             method_id: 0,
         };
-        self.request(&close).await.map(drop)
+        self.request(&close).await?;
+        Ok(())
     }
 }
 
@@ -289,16 +302,24 @@ impl Drop for Remote {
 }
 
 impl Shared {
+    /// The IO task. Ends when the connection fails, or [`LINGER`] after the [`Remote`] is dropped.
     async fn run(self: Rc<Self>, _permit: SocketPermit) {
+        let lingered = async {
+            self.dropped.notified().await;
+            sleep(LINGER).await;
+        };
         let error = tokio::select! {
             Err(error) = self.serve() => error,
-            () = async { self.dropped.notified().await; sleep(LINGER).await } => client::Error::Closed,
+            () = lingered => client::Error::Closed,
         };
+
+        // Replacing the stream closes the socket, although the bridge may keep the connection.
         self.connection.borrow_mut().socket.stream = Box::new(tokio::io::empty());
         self.inbox.borrow_mut().fail(error);
         self.wake_bridge.notify_one();
     }
 
+    /// Reads and writes the socket, and fills the inbox, until the connection fails.
     async fn serve(&self) -> client::Result<()> {
         loop {
             self.inbox
@@ -317,10 +338,16 @@ impl Shared {
                 .polling
                 .as_ref()
                 .and_then(|polling| polling.resumes_at);
+            let polling_resumes = async {
+                match resumes_at {
+                    Some(instant) => sleep_until(instant).await,
+                    None => std::future::pending().await,
+                }
+            };
             tokio::select! {
                 biased;
-                turned = turn => turned?,
-                () = async { sleep_until(resumes_at.unwrap_or_else(Instant::now)).await }, if resumes_at.is_some() => {}
+                result = turn => result?,
+                () = polling_resumes => {}
                 () = self.wake_task.notified() => {}
             }
         }
@@ -330,7 +357,7 @@ impl Shared {
 impl Inbox {
     /// Takes what the socket has read. Fails if the socket is of no further use.
     fn fill(&mut self, connection: &mut Connection) -> client::Result<()> {
-        use client::Error::{Cancelled, ChannelClosed, Closed, ConnectionClosed};
+        use client::Error::{Cancelled, ChannelClosed, ConnectionClosed};
         while let Some(event) = connection.next_event().transpose() {
             match event {
                 Ok(client::Event::Confirm {
@@ -346,45 +373,17 @@ impl Inbox {
                 }
                 Ok(client::Event::BodyStart(_)) => {}
                 Ok(client::Event::Message) => {
-                    self.polling
-                        .iter_mut()
-                        .for_each(|polling| polling.on_answer(Some(connection.message.tag)));
+                    if let Some(polling) = &mut self.polling {
+                        polling.on_message(connection.message.tag);
+                    }
                     self.push(event_of(std::mem::take(&mut connection.message)));
                 }
-                Ok(client::Event::Reply(reply)) => match *reply {
-                    Method::ConnectionCloseOk {} => return Err(Closed),
-                    reply if self.awaited == Some(reply.id()) => {
-                        (self.awaited, self.reply) = (None, Some(Ok(reply)))
-                    }
-                    Method::QueueDeclareOk {
-                        message_count,
-                        consumer_count,
-                        ..
-                    } => {
-                        let consumers = consumer_count
-                            + u32::from(self.polling.as_ref().is_some_and(Polling::is_active));
-                        self.push(Event::Answered {
-                            ready: message_count.into(),
-                            consumers: consumers.into(),
-                        });
-                    }
-                    Method::BasicGetEmpty { .. } => self
-                        .polling
-                        .iter_mut()
-                        .for_each(|polling| polling.on_answer(None)),
-                    Method::BasicConsumeOk { .. } | Method::BasicCancelOk { .. } => {
-                        self.push(Event::Answered {
-                            ready: 0,
-                            consumers: 0,
-                        });
-                    }
-                    _ => {}
-                },
+                Ok(client::Event::Reply(reply)) => self.on_reply(*reply)?,
                 Err(error @ ChannelClosed(..))
                     if self.awaited.is_some() && self.failure.is_none() =>
                 {
                     self.awaited = None;
-                    self.reply = Some(Err(Error::of_client(error)));
+                    self.reply = Some(Err(Error::from_client(error)));
                 }
                 Err(error @ (Cancelled(_) | ChannelClosed(..) | ConnectionClosed(..))) => {
                     self.fail(error)
@@ -392,12 +391,51 @@ impl Inbox {
                 Err(error) => return Err(error),
             }
         }
-        if self.is_in_use() {
-            self.polling
-                .iter_mut()
-                .for_each(|polling| polling.ask(connection));
-        } else {
+
+        if !self.is_in_use() {
             self.polling = None;
+        }
+        if let Some(polling) = &mut self.polling {
+            polling.send_gets(connection);
+        }
+        Ok(())
+    }
+
+    /// Handles the peer's answer to a call, to a pump's command or to a get. Fails if it confirms
+    /// the close of the connection.
+    fn on_reply(&mut self, reply: Method) -> client::Result<()> {
+        match reply {
+            Method::ConnectionCloseOk {} => return Err(client::Error::Closed),
+            reply if self.awaited == Some(reply.id()) => {
+                self.awaited = None;
+                self.reply = Some(Ok(reply));
+            }
+            Method::QueueDeclareOk {
+                message_count,
+                mut consumer_count,
+                ..
+            } => {
+                // The pump takes an end that polls for one of the queue's consumers.
+                if self.polling.as_ref().is_some_and(Polling::is_active) {
+                    consumer_count += 1;
+                }
+                self.push(Event::Answered {
+                    ready: message_count.into(),
+                    consumers: consumer_count.into(),
+                });
+            }
+            Method::BasicGetEmpty { .. } => {
+                if let Some(polling) = &mut self.polling {
+                    polling.on_empty();
+                }
+            }
+            Method::BasicConsumeOk { .. } | Method::BasicCancelOk { .. } => {
+                self.push(Event::Answered {
+                    ready: 0,
+                    consumers: 0,
+                });
+            }
+            _ => {}
         }
         Ok(())
     }
@@ -417,10 +455,13 @@ impl Inbox {
         }
     }
 
+    /// Records a failure, unless there is an earlier one.
     fn fail(&mut self, error: client::Error) {
-        self.failure.get_or_insert_with(|| Error::of_client(error));
+        self.failure
+            .get_or_insert_with(|| Error::from_client(error));
     }
 
+    /// Discards all events, present and future.
     fn close(&mut self) {
         self.events = VecDeque::new();
         self.event_bytes = 0;
@@ -428,6 +469,7 @@ impl Inbox {
     }
 }
 
+/// Converts a message from another broker, which is a delivery or a return, into a pump's event.
 pub(crate) fn event_of(message: client::Message) -> Event {
     let client::Message {
         tag,
@@ -467,11 +509,10 @@ pub(crate) fn event_of(message: client::Message) -> Event {
     })
 }
 
+/// The memory that an event takes in the inbox.
 fn bytes_of(event: &Event) -> usize {
-    size_of::<Event>()
-        + if let Event::Delivered(message) = event {
-            message.len()
-        } else {
-            0
-        }
+    match event {
+        Event::Delivered(message) => size_of::<Event>() + message.len(),
+        _ => size_of::<Event>(),
+    }
 }

@@ -16,21 +16,24 @@ use crate::definition::Job;
 use crate::end::End;
 use crate::leases::{Assignment, Stop};
 use crate::port::{Error, Message, Result};
-use crate::pump::{Input, Memory, Next, Plan, Pump, STOP_MS};
+use crate::pump::{Disposition, Input, Memory, Next, Plan, Pump, STOP_MS};
 use crate::status::{Report, State};
 
 /// How long a bridge that ends waits for its source, and then for its checkpoint.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(STOP_MS);
 
+/// A bridge that runs on this node, with the state that outlives its single attempts.
 pub(crate) struct Run {
     pub(crate) context: Rc<Context>,
     pub(crate) assignment: Assignment,
     pub(crate) report: Report,
+    /// Becomes `Some` when the supervisor tells the bridge to stop.
     pub(crate) stop: watch::Receiver<Option<Stop>>,
+    /// What the latest pump leaves to the next one.
     pub(crate) memory: watch::Sender<Memory>,
-    /// The checkpoint that the metadata have.
+    /// The checkpoint that is stored in the metadata.
     pub(crate) recorded: watch::Sender<Checkpoint>,
-    /// Is told when the destination queue has to be declared again.
+    /// Is notified when the destination queue has to be declared again.
     pub(crate) missing_queue: Notify,
 }
 
@@ -39,7 +42,7 @@ pub(crate) struct Connected {
     pub(crate) source: End,
     pub(crate) destination: End,
     pub(crate) plan: Plan,
-    /// See [`Input::demand`].
+    /// For a federated queue: how many more messages its consumers can take.
     pub(crate) demand: Option<watch::Receiver<u64>>,
 }
 
@@ -69,7 +72,7 @@ impl Run {
         }
     }
 
-    /// Fails if the bridge is stopped first.
+    /// Awaits `work`, but cancels it and fails if the bridge is stopped first.
     pub(crate) async fn unless_stopped<T>(
         &self,
         work: impl Future<Output = Result<T>>,
@@ -81,12 +84,15 @@ impl Run {
         }
     }
 
-    /// Runs a pump to its end, and `beside` meanwhile. For `edit`, see [`Pump::turn`].
+    /// Runs a pump until it ends, and then closes the source.
+    ///
+    /// `edit` gives each message its destination, or drops it. `background` runs meanwhile, and its
+    /// failure stops the pump in order.
     pub(crate) async fn pump(
         &self,
         connected: Connected,
-        mut edit: impl FnMut(&mut Message) -> Result<bool>,
-        beside: impl Future<Output = Result<Infallible>>,
+        mut edit: impl FnMut(&mut Message) -> Result<Disposition>,
+        background: impl Future<Output = Result<Infallible>>,
     ) -> Result<()> {
         let Connected {
             mut source,
@@ -98,24 +104,15 @@ impl Run {
             .await?;
         // A queue that was just declared may have moved the bridge to another node.
         self.context.next_decision().await;
-        self.report
-            .status()
-            .source_uri
-            .clone_from(&source.uri.shown);
-        self.report
-            .status()
-            .destination_uri
-            .clone_from(&destination.uri.shown);
+        self.report_uris(&source, &destination);
         plan.consumer.holder = Some(self.assignment.holder);
-        let lifetime_ms = match &self.assignment.bridge.job {
-            Job::Shovel(shovel) => shovel.lifetime_s.unwrap_or(u64::MAX).saturating_mul(1_000),
-            Job::Link(_) => u64::MAX,
-        };
+
+        let lifetime_ms = self.lifetime_ms();
         let mut pump = Pump::new(plan, *self.memory.borrow());
         let began = Instant::now();
         let mut stop = self.stop.clone();
         let mut recorded = self.recorded.subscribe();
-        let mut beside = pin!(beside);
+        let mut background = pin!(background);
         let mut failure = None;
         let mut is_expired = false;
         while *stop.borrow() != Some(Stop::Fenced) {
@@ -128,18 +125,24 @@ impl Run {
                 recorded: *recorded.borrow(),
                 is_stopping: stop.borrow().is_some() || is_expired || failure.is_some(),
             };
-            let next = pump.turn((&mut source, &mut destination), &input, &mut edit);
-            self.note(&mut pump, &destination, now_ms);
-            let Ok(Next::Wake(wake_ms)) = next else {
-                failure = failure.or_else(|| next.err());
-                break;
+            let next = pump.turn(&mut source, &mut destination, &input, &mut edit);
+            self.report_progress(&mut pump, now_ms);
+            self.report_state(&pump, &destination, now_ms);
+            let wake_ms = match next {
+                Ok(Next::Wake(wake_ms)) => wake_ms,
+                Ok(Next::Close) => break,
+                Err(error) => {
+                    failure.get_or_insert(error);
+                    break;
+                }
             };
-            let wake = began
-                + Duration::from_millis(if is_expired {
-                    wake_ms
-                } else {
-                    wake_ms.min(lifetime_ms)
-                });
+
+            let due_ms = if is_expired {
+                wake_ms
+            } else {
+                wake_ms.min(lifetime_ms)
+            };
+            let due = began + Duration::from_millis(due_ms);
             let demand_changed = async {
                 match &mut demand {
                     Some(demand) => demand.changed().await,
@@ -150,18 +153,22 @@ impl Run {
             tokio::task::yield_now().await;
             tokio::select! {
                 biased;
-                Err(error) = &mut beside, if failure.is_none() => failure = Some(error),
+                Err(error) = &mut background, if failure.is_none() => failure = Some(error),
                 () = async {}, if wake_ms <= now_ms => {}
                 () = destination.changed() => {}
                 () = source.changed() => {}
                 changed = demand_changed, if failure.is_none() => {
-                    failure = changed.err().map(|_| Error::of_peer(ReplyCode::ConnectionForced.code(), "the queue's replica has ended"));
+                    if changed.is_err() {
+                        let code = ReplyCode::ConnectionForced.code();
+                        failure = Some(Error::from_reply(code, "the queue's replica has ended"));
+                    }
                 }
                 Ok(()) = stop.changed() => {}
                 _ = recorded.changed() => {}
-                () = sleep_until(wake) => {}
+                () = sleep_until(due) => {}
             }
         }
+
         self.report.status().unconfirmed = 0;
         self.report.status().oldest_unconfirmed_ms = 0;
         let closed = timeout(CLOSE_TIMEOUT, source.close()).await;
@@ -173,13 +180,33 @@ impl Run {
             pump.memory.checkpoint.remaining = Some(0);
         }
         self.memory.send_replace(pump.memory);
-        failure.map_or(closed, Err)
+        match failure {
+            Some(error) => Err(error),
+            None => closed,
+        }
     }
 
-    /// Passes on what a turn has changed.
-    fn note(&self, pump: &mut Pump, destination: &End, now_ms: u64) {
-        self.memory.send_if_modified(|known| {
-            std::mem::replace(known, pump.memory).checkpoint != pump.memory.checkpoint
+    /// The time from a connect until the bridge deletes itself; `u64::MAX` if it never does.
+    fn lifetime_ms(&self) -> u64 {
+        match &self.assignment.bridge.job {
+            Job::Shovel(shovel) => shovel.lifetime_s.unwrap_or(u64::MAX).saturating_mul(1_000),
+            Job::Link(_) => u64::MAX,
+        }
+    }
+
+    fn report_uris(&self, source: &End, destination: &End) {
+        let mut status = self.report.status();
+        status.source_uri.clone_from(&source.uri.shown);
+        status.destination_uri.clone_from(&destination.uri.shown);
+    }
+
+    /// Passes on what a turn of the pump has changed: its memory, its requests and its counters.
+    fn report_progress(&self, pump: &mut Pump, now_ms: u64) {
+        // Only a new checkpoint wakes the task that stores checkpoints.
+        self.memory.send_if_modified(|memory| {
+            let is_new_checkpoint = memory.checkpoint != pump.memory.checkpoint;
+            *memory = pump.memory;
+            is_new_checkpoint
         });
         if pump.take_missing_queue() {
             self.missing_queue.notify_one();
@@ -193,29 +220,31 @@ impl Run {
             );
         }
         pump.report(&mut self.report.status(), now_ms);
-        match destination.blocked() {
-            Some(alarm) => self.report.enter(
-                State::Blocked,
-                &format!("the destination is blocked: {alarm}"),
-            ),
-            None if pump.is_refused() => self.report.enter(
-                State::Blocked,
-                "the destination refuses messages: a queue may be full or missing",
-            ),
-            None if let Some(offset) = pump.missing_offset(now_ms) => {
-                let reason = format!(
-                    "the source stream does not deliver offset {offset}, which the shovel has read \
-                     before: if the stream is a new one, delete the shovel, and set it again with \
-                     x-stream-offset 'first'"
-                );
-                self.report.enter(State::Blocked, &reason)
-            }
-            None => pump.has_started() && self.report.enter(State::Running, ""),
-        };
     }
 
+    /// Shows in the status whether the pump is running, or why it is blocked.
+    fn report_state(&self, pump: &Pump, destination: &End, now_ms: u64) {
+        if let Some(alarm) = destination.blocked_reason() {
+            let reason = format!("the destination is blocked: {alarm}");
+            self.report.enter(State::Blocked, &reason);
+        } else if pump.is_refused() {
+            let reason = "the destination refuses messages: a queue may be full or missing";
+            self.report.enter(State::Blocked, reason);
+        } else if let Some(offset) = pump.missing_offset(now_ms) {
+            let reason = format!(
+                "the source stream does not deliver offset {offset}, which the shovel has read \
+                 before: if the stream is a new one, delete the shovel, and set it again with \
+                 x-stream-offset 'first'"
+            );
+            self.report.enter(State::Blocked, &reason);
+        } else if pump.has_started() {
+            self.report.enter(State::Running, "");
+        }
+    }
+
+    /// Waits until the bridge is told to stop.
     pub(crate) async fn stopped(&self) {
         // An error means that the supervisor has ended.
-        drop(self.stop.clone().wait_for(Option::is_some).await);
+        let _ = self.stop.clone().wait_for(Option::is_some).await;
     }
 }

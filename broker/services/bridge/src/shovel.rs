@@ -1,5 +1,6 @@
 //! What a shovel declares, and how it changes its messages.
 
+use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
@@ -12,13 +13,13 @@ use warren_machines::metadata::arguments::age_ms;
 use warren_machines::metadata::{Checkpoint, Destination, Kind, Landmarks, StreamStart};
 use warren_proto::queue::{StreamAnswer, StreamFrom, StreamRequest, reply, stream_request};
 use warren_proto::record::Command;
-use warren_proto::version;
+use warren_proto::{GroupId, version};
 
 use crate::definition::{Address, Bridge, Job, Shovel};
 use crate::end::{Dial, End};
 use crate::leases::number_of;
 use crate::port::{Consumer, Error, Message, Port as _, Result, prepend};
-use crate::pump::{Plan, STREAM_OFFSET, SourceKind};
+use crate::pump::{Disposition, Plan, STREAM_OFFSET, SourceKind};
 use crate::run::{Connected, Run};
 
 /// A shovel's own queue goes by itself after a day without use, in case its source is down when the
@@ -30,186 +31,157 @@ const REBIND_PERIOD: Duration = Duration::from_secs(5);
 /// The role with which the source's errors begin.
 const SOURCE: &str = "source";
 
+/// Connects a shovel, and moves its messages until it is stopped, fails or has moved them all.
 pub(crate) async fn attempt(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<()> {
     let connected = run.unless_stopped(connect(run, dial, shovel)).await?;
+    let cluster = dial.context.cluster_name();
+    let trace = forward_headers(&cluster, &run.assignment.bridge, shovel, &connected);
+    let edit = |message: &mut Message| edit_message(shovel, &trace, message);
+
     let vhost = connected.source.uri.vhost.clone();
-    let ends = [&connected.source, &connected.destination];
-    let trace = trace(
-        dial.context.cluster_name(),
-        &run.assignment.bridge,
-        shovel,
-        ends,
-    );
-    let declare_again = async {
-        loop {
-            run.missing_queue.notified().await;
-            // The pump's own channel would be closed by a passive declaration that finds nothing.
-            open_destination(dial, &shovel.destination).await?;
-        }
-    };
     let queue = connected.plan.consumer.queue.clone();
-    let is_local = connected.source.is_local();
-    let stay_bound = async {
-        let Some((_, exchange, key)) = shovel.subscription().filter(|_| is_local) else {
-            return pending().await;
-        };
-        let mut routing = dial.context.routing_version.subscribe();
-        loop {
-            let catalog = dial.context.catalog();
-            let destination = Destination::Queue(queue.as_str().into());
-            if !catalog
-                .bindings_to(&vhost, &destination)
-                .any(|binding| *binding.source == *exchange)
-            {
-                dial.open(SOURCE, &shovel.source.uris)
-                    .await?
-                    .call(queue_binding(&queue, &exchange, key.clone()))
-                    .await?;
-            }
-            routing.changed().await?;
-        }
-    };
-    let beside = async {
+    let is_source_local = connected.source.is_local();
+    let background = async {
+        let stay_bound = keep_local_binding(dial, shovel, &vhost, &queue);
         tokio::select! {
-            failed = declare_again => failed,
-            failed = stay_bound => failed,
+            failure = keep_destination_declared(run, dial, shovel) => failure,
+            failure = stay_bound, if is_source_local => failure,
         }
     };
-    let edit = |message: &mut Message| edit(shovel, &trace, message);
-    run.pump(connected, edit, Box::pin(beside))
-        .await
-        .inspect_err(|error| rewind_if_gone(run, shovel, error))
+
+    let result = run.pump(connected, edit, Box::pin(background)).await;
+    if let Err(error) = &result {
+        rewind_if_gone(run, shovel, error);
+    }
+    result
+}
+
+/// Declares the destination queue again whenever the pump finds it missing.
+async fn keep_destination_declared(
+    run: &Run,
+    dial: Dial<'_>,
+    shovel: &Shovel,
+) -> Result<Infallible> {
+    loop {
+        run.missing_queue.notified().await;
+        // The pump's own channel would be closed by a passive declaration that finds nothing.
+        open_destination(dial, &shovel.destination).await?;
+    }
+}
+
+/// Binds a shovel's own `queue` to its source exchange in this cluster again whenever the binding
+/// has gone. Does nothing for a shovel from a queue.
+async fn keep_local_binding(
+    dial: Dial<'_>,
+    shovel: &Shovel,
+    vhost: &str,
+    queue: &ShortStr,
+) -> Result<Infallible> {
+    let Some(subscription) = shovel.subscription() else {
+        return pending().await;
+    };
+    let exchange = subscription.exchange;
+    let destination = Destination::Queue(queue.as_str().into());
+    let mut routing_version = dial.context.routing_version.subscribe();
+    loop {
+        let catalog = dial.context.catalog();
+        let is_bound = catalog
+            .bindings_to(vhost, &destination)
+            .any(|binding| *binding.source == *exchange);
+        if !is_bound {
+            let mut source = dial.open(SOURCE, &shovel.source.uris).await?;
+            let routing_key = subscription.routing_key.clone();
+            source
+                .call(queue_binding(queue, &exchange, routing_key))
+                .await?;
+        }
+        routing_version.changed().await?;
+    }
 }
 
 /// Deletes a former definition's queue, or only its binding if the `successor` goes on with the
 /// queue.
-pub(crate) async fn clean_up(
-    dial: Dial<'_>,
+pub(crate) async fn clean_up<'a>(
+    mut dial: Dial<'a>,
     bridge: &Bridge,
     shovel: &Shovel,
-    successor: Option<&Bridge>,
+    successor: Option<&'a Bridge>,
 ) -> Result<()> {
-    let (next, dial) = match successor {
-        Some(Bridge {
-            job: Job::Shovel(next),
-            user,
-            ..
-        }) if next.queue_place() == shovel.queue_place() => (
-            Some(&**next),
-            Dial {
-                user: user.as_ref(),
-                ..dial
-            },
-        ),
-        _ => (None, dial),
+    // A successor that keeps the queue has the current URIs and the current owner.
+    let mut uris = &shovel.source.uris;
+    let mut next_subscription = None;
+    if let Some(successor) = successor
+        && let Job::Shovel(next) = &successor.job
+        && next.queue_place() == shovel.queue_place()
+    {
+        uris = &next.source.uris;
+        next_subscription = next.subscription();
+        dial.user = successor.user.as_ref();
+    }
+
+    let mut source = dial.open(SOURCE, uris).await?;
+    let name = own_queue_name(dial, bridge, shovel, &source);
+    let queue = substitute_queue(bridge, &name).unwrap_or(name);
+    let (Some(old), Some(new)) = (shovel.subscription(), next_subscription) else {
+        source.call(queue_deletion(queue)).await?;
+        return Ok(());
     };
-    let mut source = dial
-        .open(SOURCE, &next.unwrap_or(shovel).source.uris)
-        .await?;
-    let name = own_queue(dial, bridge, shovel, &source);
-    let queue = substitute(bridge, &name).unwrap_or(name);
-    let Some(((_, exchange, routing_key), (_, next_exchange, next_key))) = shovel
-        .subscription()
-        .zip(next.and_then(Shovel::subscription))
-    else {
-        return source.call(queue_deletion(queue)).await.map(drop);
-    };
+
     // What both bindings match must not fall between them. The successor binds again, and reports a
     // failure.
-    drop(
-        source
-            .call(queue_binding(&queue, &next_exchange, next_key))
-            .await,
-    );
-    source
-        .find(Method::QueueUnbind {
-            queue,
-            exchange,
-            routing_key,
-            arguments: Table::new(),
-        })
-        .await
-        .map(drop)
+    let _ = source
+        .call(queue_binding(&queue, &new.exchange, new.routing_key))
+        .await;
+    let unbind = Method::QueueUnbind {
+        queue,
+        exchange: old.exchange,
+        routing_key: old.routing_key,
+        arguments: Table::new(),
+    };
+    match source.call(unbind).await {
+        Err(error) if !error.is(ReplyCode::NotFound) => Err(error),
+        _ => Ok(()),
+    }
 }
 
+/// Opens a shovel's ends, declares what it needs there, and plans its consumer.
 async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected> {
     // The source comes first, so that the shovel's own queue does not expire while the destination
     // is down.
     let mut source = dial.open(SOURCE, &shovel.source.uris).await?;
-    let mut nature = Nature::Other;
     let queue = match &shovel.source.queue {
         Some(queue) => {
-            if run
-                .memory
-                .borrow()
-                .checkpoint
-                .stream
-                .is_some_and(|start| start.source == source_number(shovel))
-                && let Err(error) = source.call(declaration(queue, None)).await
-            {
-                rewind_if_gone(run, shovel, &error);
-                // A queue of another type would keep the stream from being declared again or
-                // restored.
-                if Kind::from_arguments(&shovel.source.queue_arguments) != Kind::Stream {
-                    return Err(error);
-                }
-            }
-            let (queue, _) = declare(dial, &mut source, queue, &shovel.source).await?;
-            if !source.is_local() {
-                nature =
-                    examine(&mut source, &queue, shovel.source.queue_arguments.clone()).await?;
-                // A refusal has closed the channel, which a call opens again.
-                source.call(declaration(&queue, None)).await?;
-            }
-            queue
+            check_known_stream(run, shovel, &mut source, queue).await?;
+            declare_if_missing(dial, &mut source, queue, &shovel.source).await?
         }
         None => subscribe(run, dial, shovel, &mut source).await?,
     };
-    if nature == Nature::AutoDelete {
-        source.poll();
+
+    let mut remote_kind = RemoteQueueKind::Other;
+    if shovel.source.queue.is_some() && !source.is_local() {
+        let arguments = shovel.source.queue_arguments.clone();
+        remote_kind = probe_queue_kind(&mut source, &queue, arguments).await?;
+        // A refusal has closed the channel, which a call opens again.
+        source.call(declaration(&queue, None)).await?;
+    }
+    if remote_kind == RemoteQueueKind::AutoDelete {
+        source.use_polling();
         run.report.status().warning =
             "its source queue is auto-delete, and would go with a consumer: the shovel polls \
             it, and does not keep it from going with other consumers"
                 .to_owned();
     }
+
     let destination = open_destination(dial, &shovel.destination).await?;
-    let is_stream = match source.view() {
-        Some(view) => view
-            .queue(&source.uri.vhost, &queue)
-            .is_some_and(|queue| queue.kind == Kind::Stream),
-        None => {
-            nature == Nature::Stream
-                || shovel.consumer_arguments.contains(STREAM_OFFSET)
-                || Kind::from_arguments(&shovel.source.queue_arguments) == Kind::Stream
-        }
-    };
+    let source_kind = source_kind(shovel, &source, &queue, remote_kind);
     let mut arguments = shovel.consumer_arguments.clone();
-    if is_stream {
-        // A shovel that is about to move has not started to read.
-        dial.context.next_decision().await;
-        let group = source
-            .view()
-            .and_then(|view| Some(view.queue(&source.uri.vhost, &queue)?.group));
-        let mut checkpoint = run.memory.borrow().checkpoint;
-        let is_first_start = checkpoint
-            .stream
-            .is_none_or(|start| start.source != source_number(shovel));
-        resume(shovel, group, &mut checkpoint, &mut arguments);
-        let starts_at_end = arguments
-            .get(STREAM_OFFSET)
-            .is_none_or(|start| start.as_str() == Some("next"));
-        if is_first_start
-            && starts_at_end
-            && let Some(group) = group
-        {
-            checkpoint.offset = next_offset(dial, group).await?;
-        }
-        run.memory
-            .send_modify(|memory| memory.checkpoint = checkpoint);
-    } else {
+    if source_kind == SourceKind::Queue {
         run.memory
             .send_modify(|memory| forget_stream(&mut memory.checkpoint));
+    } else {
+        position_in_stream(run, dial, shovel, &source, &queue, &mut arguments).await?;
     }
+
     let default_tag = || ShortStr::cut(&format!("shovel-{}", run.assignment.bridge.name));
     let consumer = Consumer {
         queue,
@@ -217,13 +189,6 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
         arguments,
         prefetch: shovel.flow.prefetch,
         holder: None,
-    };
-    let source_kind = if !is_stream {
-        SourceKind::Queue
-    } else if source.is_local() {
-        SourceKind::LocalStream
-    } else {
-        SourceKind::RemoteStream
     };
     let plan = Plan {
         consumer,
@@ -238,18 +203,109 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
     })
 }
 
+/// If the shovel has read `queue` as a stream before, checks that it still exists.
+///
+/// # Errors
+/// If the stream is not found, and the shovel would not declare it as a stream.
+async fn check_known_stream(
+    run: &Run,
+    shovel: &Shovel,
+    source: &mut End,
+    queue: &ShortStr,
+) -> Result<()> {
+    let start = run.memory.borrow().checkpoint.stream;
+    if start.is_none_or(|start| start.source != source_number(shovel)) {
+        return Ok(());
+    }
+    let Err(error) = source.call(declaration(queue, None)).await else {
+        return Ok(());
+    };
+
+    rewind_if_gone(run, shovel, &error);
+    // A queue of another type would keep the stream from being declared again or restored.
+    if Kind::from_arguments(&shovel.source.queue_arguments) != Kind::Stream {
+        return Err(error);
+    }
+    Ok(())
+}
+
+/// Tells whether a shovel's source `queue` is a stream: by the metadata if it is local, and
+/// otherwise by `remote_kind` and the shovel's settings.
+fn source_kind(
+    shovel: &Shovel,
+    source: &End,
+    queue: &ShortStr,
+    remote_kind: RemoteQueueKind,
+) -> SourceKind {
+    if let Some(view) = source.view() {
+        return match view.queue(&source.uri.vhost, queue) {
+            Some(queue) if queue.kind == Kind::Stream => SourceKind::LocalStream,
+            _ => SourceKind::Queue,
+        };
+    }
+    let is_stream = remote_kind == RemoteQueueKind::Stream
+        || shovel.consumer_arguments.contains(STREAM_OFFSET)
+        || Kind::from_arguments(&shovel.source.queue_arguments) == Kind::Stream;
+    if is_stream {
+        SourceKind::RemoteStream
+    } else {
+        SourceKind::Queue
+    }
+}
+
+/// Sets where a shovel starts in its source `stream`, in the checkpoint and in the consumer's
+/// `arguments`.
+async fn position_in_stream(
+    run: &Run,
+    dial: Dial<'_>,
+    shovel: &Shovel,
+    source: &End,
+    stream: &ShortStr,
+    arguments: &mut Table,
+) -> Result<()> {
+    // A shovel that is about to move has not started to read.
+    dial.context.next_decision().await;
+    let group = source
+        .view()
+        .and_then(|view| Some(view.queue(&source.uri.vhost, stream)?.group));
+
+    let mut checkpoint = run.memory.borrow().checkpoint;
+    let is_first_start = checkpoint
+        .stream
+        .is_none_or(|start| start.source != source_number(shovel));
+    resume(shovel, group, &mut checkpoint, arguments);
+
+    let starts_at_end = arguments
+        .get(STREAM_OFFSET)
+        .is_none_or(|start| start.as_str() == Some("next"));
+    if is_first_start
+        && starts_at_end
+        && let Some(group) = group
+    {
+        checkpoint.offset = next_offset(dial, group).await?;
+    }
+    run.memory
+        .send_modify(|memory| memory.checkpoint = checkpoint);
+    Ok(())
+}
+
 /// What a shovel has to know about another broker's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Nature {
+enum RemoteQueueKind {
     Stream,
     AutoDelete,
-    /// Or the shovel's user may not configure the queue.
+    /// Any other queue, or one that the shovel's user may not configure.
     Other,
 }
 
-/// Finds out what a queue that exists is. A passive declaration does not tell, but the refusal of
-/// another one does.
-async fn examine(source: &mut End, queue: &ShortStr, mut arguments: Table) -> Result<Nature> {
+/// Finds out what kind an existing queue of another broker is. A passive declaration does not tell,
+/// but the refusal of a real one names the first setting that differs. So the queue is declared
+/// repeatedly, each time with that setting corrected, until a refusal gives its kind away.
+async fn probe_queue_kind(
+    source: &mut End,
+    queue: &ShortStr,
+    mut arguments: Table,
+) -> Result<RemoteQueueKind> {
     /// The arguments that streams have in common with other queues. They may be compared before the
     /// type.
     const COMMON: [&str; 3] = [
@@ -259,26 +315,23 @@ async fn examine(source: &mut End, queue: &ShortStr, mut arguments: Table) -> Re
     ];
     let mut is_durable = true;
     for _ in 0..COMMON.len() + 2 {
-        let refusal = match source
-            .call(flagged_declaration(
-                queue,
-                Some(&arguments),
-                (is_durable, false),
-            ))
-            .await
-        {
+        let declare = flagged_declaration(queue, Some(&arguments), (is_durable, false));
+        let refusal = match source.call(declare).await {
             Err(error) if error.is(ReplyCode::PreconditionFailed) => error.text,
             Err(error) if !error.is(ReplyCode::AccessRefused) => return Err(error),
             _ => break,
         };
+
         let quoted_after = |start: &str| refusal.split_once(start)?.1.split('\'').nth(1);
         let name = quoted_after("inequivalent arg ").unwrap_or_default();
         let current = quoted_after("but current is ");
         match (name, current) {
-            ("auto_delete", _) => return Ok(Nature::AutoDelete),
+            ("auto_delete", _) => return Ok(RemoteQueueKind::AutoDelete),
             ("durable", _) => is_durable = false,
-            ("x-queue-type", Some("stream")) | ("x-max-age", _) => return Ok(Nature::Stream),
-            _ if name.starts_with("x-stream-") => return Ok(Nature::Stream),
+            ("x-queue-type", Some("stream")) | ("x-max-age", _) => {
+                return Ok(RemoteQueueKind::Stream);
+            }
+            _ if name.starts_with("x-stream-") => return Ok(RemoteQueueKind::Stream),
             (_, Some(current)) if COMMON.contains(&name) => {
                 let value = current
                     .parse()
@@ -288,16 +341,16 @@ async fn examine(source: &mut End, queue: &ShortStr, mut arguments: Table) -> Re
             _ => break,
         }
     }
-    Ok(Nature::Other)
+    Ok(RemoteQueueKind::Other)
 }
 
-/// See [`StreamStart::source`].
+/// A hash of a shovel's source URIs, queue and consumer arguments. The checkpoint stores it as
+/// [`StreamStart::source`], so that an edited shovel does not resume at another stream's offset.
 fn source_number(shovel: &Shovel) -> u64 {
-    let places = Vec::from_iter(shovel.source.uris.iter().map(|uri| &uri.shown));
+    let uris: Vec<_> = shovel.source.uris.iter().map(|uri| &uri.shown).collect();
     let stream = shovel.source.queue.as_deref();
-    number_of(
-        &serde_json::json!([places, stream, *shovel.consumer_arguments.to_bytes()]).to_string(),
-    )
+    let identity = serde_json::json!([uris, stream, *shovel.consumer_arguments.to_bytes()]);
+    number_of(&identity.to_string())
 }
 
 /// Removes all that a checkpoint says about a former source stream.
@@ -311,12 +364,8 @@ fn forget_stream(checkpoint: &mut Checkpoint) {
 /// Gives up the position in a remote stream that seems deleted, because a new one of that name
 /// counts from 0 again.
 fn rewind_if_gone(run: &Run, shovel: &Shovel, error: &Error) {
-    let is_remote = run
-        .memory
-        .borrow()
-        .checkpoint
-        .stream
-        .is_some_and(|start| start.group.is_none());
+    let start = run.memory.borrow().checkpoint.stream;
+    let is_remote = start.is_some_and(|start| start.group.is_none());
     if !is_remote || !error.is_queue_gone() || !error.text.starts_with(SOURCE) {
         return;
     }
@@ -339,7 +388,7 @@ fn rewind_if_gone(run: &Run, shovel: &Shovel, error: &Error) {
 /// The offset that the next message of a local stream will have. Unlike the time of the shovel's
 /// start, it marks the same place whatever the clocks say. `None` while the cluster's formats are
 /// too old to ask for it.
-async fn next_offset(dial: Dial<'_>, group: u64) -> Result<Option<u64>> {
+async fn next_offset(dial: Dial<'_>, group: GroupId) -> Result<Option<u64>> {
     if dial.context.catalog().version() < version::STREAM_PROTOCOL {
         return Ok(None);
     }
@@ -364,7 +413,12 @@ async fn next_offset(dial: Dial<'_>, group: u64) -> Result<Option<u64>> {
 
 /// Makes a stream's consumer start where the shovel's first one did. The pump prefers the
 /// checkpoint's offset, if any.
-fn resume(shovel: &Shovel, group: Option<u64>, checkpoint: &mut Checkpoint, arguments: &mut Table) {
+fn resume(
+    shovel: &Shovel,
+    group: Option<GroupId>,
+    checkpoint: &mut Checkpoint,
+    arguments: &mut Table,
+) {
     let source = source_number(shovel);
     let Some(start) = checkpoint
         .stream
@@ -379,11 +433,15 @@ fn resume(shovel: &Shovel, group: Option<u64>, checkpoint: &mut Checkpoint, argu
         });
         return;
     };
+
     // The stream was deleted and declared again, so all its messages are new.
-    if std::mem::replace(&mut start.group, group) != group {
+    if start.group != group {
+        start.group = group;
         checkpoint.offset = Some(0);
         checkpoint.landmarks = Landmarks::default();
     }
+
+    // A relative start would move with each new consumer, so it is replaced with a timestamp.
     let back_ms = match arguments
         .get(STREAM_OFFSET)
         .map_or(Some("next"), Value::as_str)
@@ -401,7 +459,7 @@ fn resume(shovel: &Shovel, group: Option<u64>, checkpoint: &mut Checkpoint, argu
 }
 
 /// The server-named queue that a shovel uses in place of its own queue `name`.
-fn substitute(bridge: &Bridge, name: &str) -> Option<ShortStr> {
+fn substitute_queue(bridge: &Bridge, name: &str) -> Option<ShortStr> {
     bridge
         .substitute
         .as_deref()
@@ -411,15 +469,14 @@ fn substitute(bridge: &Bridge, name: &str) -> Option<ShortStr> {
 
 /// The name of the queue in which a shovel collects an exchange's messages. It is the same for
 /// every holder.
-fn own_queue(dial: Dial<'_>, bridge: &Bridge, shovel: &Shovel, source: &End) -> ShortStr {
+fn own_queue_name(dial: Dial<'_>, bridge: &Bridge, shovel: &Shovel, source: &End) -> ShortStr {
     // Other clusters may have the same shovel. A forced recovery only appends to the cluster's id.
     let catalog = dial.context.catalog();
-    let cluster = catalog
-        .cluster_id()
-        .split('.')
-        .next()
-        .filter(|_| !source.is_local())
-        .unwrap_or_default();
+    let cluster = if source.is_local() {
+        ""
+    } else {
+        catalog.cluster_id().split('.').next().unwrap_or_default()
+    };
     let number = number_of(&format!(
         "{cluster} {} {}",
         bridge.key,
@@ -435,57 +492,37 @@ async fn subscribe(
     shovel: &Shovel,
     source: &mut End,
 ) -> Result<ShortStr> {
-    let Address {
-        exchange,
-        routing_key,
-        queue_arguments: mut arguments,
-        ..
-    } = shovel.source.clone();
-    arguments.insert("x-internal-purpose", "shovel");
-    if !arguments.contains("x-expires") {
-        arguments.insert("x-expires", QUEUE_EXPIRES_MS);
+    let mut address = shovel.source.clone();
+    address.is_predeclared = Some(false);
+    address
+        .queue_arguments
+        .insert("x-internal-purpose", "shovel");
+    if !address.queue_arguments.contains("x-expires") {
+        address
+            .queue_arguments
+            .insert("x-expires", QUEUE_EXPIRES_MS);
     }
-    let mut address = Address {
-        queue_arguments: arguments,
-        is_predeclared: Some(false),
-        ..shovel.source.clone()
-    };
-    let name = own_queue(dial, &run.assignment.bridge, shovel, source);
-    let declared = match substitute(&run.assignment.bridge, &name) {
+
+    let name = own_queue_name(dial, &run.assignment.bridge, shovel, source);
+    let usable_queue = match substitute_queue(&run.assignment.bridge, &name) {
         Some(queue) => match source.call(declaration(&queue, None)).await {
             Err(error) if error.is_queue_gone() => None,
-            found => Some(found?),
+            result => Some(result?),
         },
-        None => match declare(dial, source, &name, &address).await {
+        None => match declare_if_missing(dial, source, &name, &address).await {
             // RabbitMQ's shovel only needs permissions for server-named queues.
             Err(error) if error.is(ReplyCode::AccessRefused) => None,
-            declared => Some(declared?),
+            result => Some(result?),
         },
     };
-    let Some((queue, _)) = declared else {
-        address.queue_arguments.insert("x-queue-type", "classic");
-        let (queue, _) = source
-            .call(declaration(
-                &ShortStr::empty(),
-                Some(&address.queue_arguments),
-            ))
-            .await?;
-        if let Some(change) = run
-            .assignment
-            .store(None, Some(Box::new((name.to_string(), queue.to_string()))))
-        {
-            dial.context
-                .shared
-                .metadata
-                .submit(change)
-                .await
-                .map_err(|_| Error::new("its queue's name cannot be stored"))?;
-        }
+    let Some(queue) = usable_queue else {
+        declare_substitute(run, source, &name, address.queue_arguments).await?;
         // The stored name changes the bridge's definition, which restarts it.
         return pending().await;
     };
-    let exchange = exchange.unwrap_or_default();
-    let routing_key = routing_key.unwrap_or_default();
+
+    let exchange = address.exchange.unwrap_or_default();
+    let routing_key = address.routing_key.unwrap_or_default();
     source
         .call(queue_binding(&queue, &exchange, routing_key.clone()))
         .await?;
@@ -495,28 +532,46 @@ async fn subscribe(
             "if exchange '{exchange}' is deleted and declared again, the shovel misses up to \
              {seconds} s of its messages"
         );
-        let queue = queue.clone();
-        let arguments = Table::new();
-        source.repeat(
-            Method::QueueBind {
-                queue,
-                exchange,
-                routing_key,
-                no_wait: true,
-                arguments,
-            },
-            REBIND_PERIOD,
-        );
+        let bind = Method::QueueBind {
+            queue: queue.clone(),
+            exchange,
+            routing_key,
+            no_wait: true,
+            arguments: Table::new(),
+        };
+        source.send_periodically(bind, REBIND_PERIOD);
     }
     Ok(queue)
 }
 
-/// `trace` says where a message comes from: one entry of `x-shovelled`, or for the protocol
-/// `local`, headers.
-fn edit(shovel: &Shovel, trace: &Table, message: &mut Message) -> Result<bool> {
+/// Declares a server-named queue in place of the shovel's own queue `name`, and stores both names
+/// in the shovel's parameter.
+async fn declare_substitute(
+    run: &Run,
+    source: &mut End,
+    name: &ShortStr,
+    mut arguments: Table,
+) -> Result<()> {
+    arguments.insert("x-queue-type", "classic");
+    let queue = source
+        .call(declaration(&ShortStr::empty(), Some(&arguments)))
+        .await?;
+
+    let names = Box::new((name.to_string(), queue.to_string()));
+    if let Some(change) = run.assignment.store(None, Some(names)) {
+        let result = run.context.shared.metadata.submit(change).await;
+        result.map_err(|_| Error::new("its queue's name cannot be stored"))?;
+    }
+    Ok(())
+}
+
+/// Gives a message the shovel's destination, and the properties and headers that the shovel sets.
+/// `trace` comes from [`forward_headers`].
+fn edit_message(shovel: &Shovel, trace: &Table, message: &mut Message) -> Result<Disposition> {
     let from = &shovel.source;
     let to = &shovel.destination;
     let is_local = to.protocol == "local";
+
     message.queue.clone_from(&to.queue);
     if let Some(queue) = &to.queue {
         if !is_local {
@@ -526,59 +581,70 @@ fn edit(shovel: &Shovel, trace: &Table, message: &mut Message) -> Result<bool> {
             message.note.get_or_insert_default().keeps_deaths = true;
         }
     } else {
-        message.exchange = to.exchange.as_ref().unwrap_or(&message.exchange).clone();
-        message.routing_key = to
-            .routing_key
-            .as_ref()
-            .unwrap_or(&message.routing_key)
-            .clone();
+        if let Some(exchange) = &to.exchange {
+            message.exchange = exchange.clone();
+        }
+        if let Some(routing_key) = &to.routing_key {
+            message.routing_key = routing_key.clone();
+        }
     }
+
     if let Some(properties) = &shovel.properties {
         message.replace_properties(properties, true)?;
     }
     if shovel.adds_forward_headers {
-        message.edit_headers(|headers| match is_local {
-            true => trace
-                .iter()
-                .for_each(|(name, value)| headers.insert(name.clone(), value.clone())),
-            false => prepend(headers, "x-shovelled", trace.clone()),
+        message.edit_headers(|headers| {
+            if is_local {
+                for (name, value) in trace.iter() {
+                    headers.insert(name.clone(), value.clone());
+                }
+            } else {
+                prepend(headers, "x-shovelled", trace.clone());
+            }
         })?;
     }
     if shovel.adds_timestamp {
         let now_ms = clock::wall_ms().cast_signed();
-        message.edit_headers(|headers| match is_local {
-            true => headers.insert("x-opt-shovelled-timestamp", now_ms),
-            false => headers.insert("x-shovelled-timestamp", now_ms / 1_000),
-        })?;
+        let (name, timestamp) = if is_local {
+            ("x-opt-shovelled-timestamp", now_ms)
+        } else {
+            ("x-shovelled-timestamp", now_ms / 1_000)
+        };
+        message.edit_headers(|headers| headers.insert(name, timestamp))?;
     }
-    Ok(true)
+    Ok(Disposition::Forward)
 }
 
+/// Opens a shovel's destination, and declares its queue if it has one that is missing.
 async fn open_destination(dial: Dial<'_>, address: &Address) -> Result<End> {
     let mut end = dial.open("destination", &address.uris).await?;
-    if let Some(queue) = &address.queue {
-        match end.call(declaration(queue, None)).await {
-            Err(error) if error.is(ReplyCode::NotFound) => {
-                drop(declare(dial, &mut end, queue, address).await?)
-            }
-            // A user may publish to a queue that is exclusive to another, or without any permission
-            // for the queue itself.
-            Err(error)
-                if error.is(ReplyCode::ResourceLocked) || error.is(ReplyCode::AccessRefused) => {}
-            found => drop(found?),
+    let Some(queue) = &address.queue else {
+        return Ok(end);
+    };
+    match end.call(declaration(queue, None)).await {
+        Ok(_) => {}
+        Err(error) if error.is(ReplyCode::NotFound) => {
+            declare_if_missing(dial, &mut end, queue, address).await?;
         }
+        // A user may publish to a queue that is exclusive to another, or without any permission
+        // for the queue itself.
+        Err(error) if error.is(ReplyCode::ResourceLocked) || error.is(ReplyCode::AccessRefused) => {
+        }
+        Err(error) => return Err(error),
     }
     Ok(end)
 }
 
-/// Declares a queue unless it exists, whatever its arguments are then. Returns its name and its
-/// ready messages.
-async fn declare(
+/// Declares a queue unless it exists, with whatever arguments. Returns its name.
+///
+/// # Errors
+/// If the broker refuses, or if the queue is missing although `address` counts as predeclared.
+async fn declare_if_missing(
     dial: Dial<'_>,
     end: &mut End,
     queue: &ShortStr,
     address: &Address,
-) -> Result<(ShortStr, u64)> {
+) -> Result<ShortStr> {
     let is_predeclared = address
         .is_predeclared
         .unwrap_or(dial.context.is_predeclared);
@@ -587,37 +653,39 @@ async fn declare(
             end.call(declaration(queue, Some(&address.queue_arguments)))
                 .await
         }
-        found => found,
+        result => result,
     }
 }
 
-fn trace(cluster: String, bridge: &Bridge, shovel: &Shovel, ends: [&End; 2]) -> Table {
-    let prefix = if shovel.destination.protocol == "local" {
-        "x-opt-"
-    } else {
-        ""
-    };
+/// The fields that tell which shovel has moved a message. For the destination protocol `local` they
+/// become headers, and otherwise one entry of the header `x-shovelled`.
+fn forward_headers(cluster: &str, bridge: &Bridge, shovel: &Shovel, ends: &Connected) -> Table {
+    let is_local = shovel.destination.protocol == "local";
+    let prefix = if is_local { "x-opt-" } else { "" };
     let mut table = Table::new();
     let mut insert =
         |name: String, value: &str| table.insert(ShortStr::cut(&name), value.to_owned());
-    insert(format!("{prefix}shovelled-by"), &cluster);
+
+    insert(format!("{prefix}shovelled-by"), cluster);
     insert(format!("{prefix}shovel-type"), "dynamic");
     insert(format!("{prefix}shovel-name"), &bridge.name);
-    if prefix.is_empty() {
-        insert("shovel-vhost".to_owned(), &bridge.vhost);
-        for ((side, address), end) in [("src", &shovel.source), ("dest", &shovel.destination)]
-            .into_iter()
-            .zip(ends)
-        {
-            insert(format!("{side}-uri"), &end.uri.shown);
-            for (key, value) in [
-                ("queue", &address.queue),
-                ("exchange", &address.exchange),
-                ("exchange-key", &address.routing_key),
-            ] {
-                value
-                    .iter()
-                    .for_each(|value| insert(format!("{side}-{key}"), value));
+    if is_local {
+        return table;
+    }
+
+    insert("shovel-vhost".to_owned(), &bridge.vhost);
+    for (side, address, end) in [
+        ("src", &shovel.source, &ends.source),
+        ("dest", &shovel.destination, &ends.destination),
+    ] {
+        insert(format!("{side}-uri"), &end.uri.shown);
+        for (key, value) in [
+            ("queue", &address.queue),
+            ("exchange", &address.exchange),
+            ("exchange-key", &address.routing_key),
+        ] {
+            if let Some(value) = value {
+                insert(format!("{side}-{key}"), value);
             }
         }
     }

@@ -1,10 +1,12 @@
 //! What a bridge tells operators.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use warren_directory::clock;
 
+/// Whether a bridge is moving messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
     #[default]
@@ -19,7 +21,7 @@ pub enum State {
 /// The status of a bridge on the node that runs it. The counters start at 0 there.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Status {
-    /// See [`Bridge::key`](crate::definition::Bridge::key).
+    /// The bridge's identity in the cluster: its [`Bridge::key`](crate::definition::Bridge::key).
     pub key: String,
     pub state: State,
     /// Why the bridge is blocked or has failed, in the peer's words if there are any.
@@ -52,16 +54,19 @@ pub(crate) struct Report(Arc<Mutex<Status>>);
 
 impl Report {
     pub(crate) fn status(&self) -> MutexGuard<'_, Status> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
-    /// Returns whether the state or the reason has changed.
+    /// Sets the state and its reason. Returns whether either has changed.
     pub(crate) fn enter(&self, state: State, reason: &str) -> bool {
         let mut status = self.status();
-        if status.state != state || status.changed_at_ms == 0 {
-            status.changed_at_ms = clock::wall_ms();
-        } else if status.reason == reason {
+        let is_new_state = status.state != state || status.changed_at_ms == 0;
+        if !is_new_state && status.reason == reason {
             return false;
+        }
+
+        if is_new_state {
+            status.changed_at_ms = clock::wall_ms();
         }
         status.state = state;
         status.reason = reason.to_owned();

@@ -3,10 +3,11 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use actix_rt::Arbiter;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use warren_directory::clock;
@@ -15,7 +16,7 @@ use warren_session::session::host::Shared;
 
 use crate::attempts;
 use crate::context::Context;
-use crate::leases::{Effect, Facts, Leases};
+use crate::leases::{Effect, Facts, Leases, Stop};
 use crate::run::Run;
 use crate::status::{Report, Status};
 
@@ -32,17 +33,30 @@ pub struct Bridges(Arc<Mutex<Board>>);
 struct Board {
     /// The bridges that run here, by their numbers.
     reports: BTreeMap<u64, Report>,
+    /// The keys of the bridges that an operator wants restarted.
     restarts: BTreeSet<String>,
+    /// Whether the node is shutting down.
     is_stopping: bool,
+    /// Whether this node held any bridge lease at the supervisor's last decision.
     has_leases: bool,
+}
+
+/// The supervisor's tasks, by the numbers of their bridges.
+#[derive(Default)]
+struct Tasks {
+    /// Tells each running bridge to stop.
+    stops: BTreeMap<u64, watch::Sender<Option<Stop>>>,
+    /// Each task adds its number here when it ends.
+    ended: Rc<RefCell<Vec<u64>>>,
 }
 
 impl Bridges {
     fn board(&self) -> MutexGuard<'_, Board> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
-    /// Starts the supervisor. `is_predeclared` is the default for the shovels' queues.
+    /// Starts the supervisor on a new thread. `is_predeclared` says whether shovels by default wait
+    /// for a missing queue instead of declaring it.
     pub fn start(
         &self,
         shared: Arc<Shared>,
@@ -51,7 +65,8 @@ impl Bridges {
     ) {
         let bridges = self.clone();
         Arbiter::new().spawn_fn(move || {
-            actix_rt::spawn(bridges.supervise(Rc::new(Context::new(shared, is_predeclared, tls))));
+            let context = Rc::new(Context::new(shared, is_predeclared, tls));
+            actix_rt::spawn(bridges.supervise(context));
         });
     }
 
@@ -64,7 +79,8 @@ impl Bridges {
                 sleep(TICK / 4).await;
             }
         };
-        drop(timeout(within, stopped).await);
+        let _ = timeout(within, stopped).await;
+
         // Without a majority no lease can be released. The others take them anyway once this node
         // is gone.
         let released = async {
@@ -72,7 +88,7 @@ impl Bridges {
                 sleep(TICK / 4).await;
             }
         };
-        drop(timeout(2 * TICK, released).await);
+        let _ = timeout(2 * TICK, released).await;
     }
 
     /// The statuses of the bridges that belong to this node.
@@ -87,15 +103,16 @@ impl Bridges {
     /// Restarts the bridge with this key, if it belongs to this node.
     pub fn restart(&self, key: &str) {
         let mut board = self.board();
-        if board
+        let runs_here = board
             .reports
             .values()
-            .any(|report| report.status().key == key)
-        {
+            .any(|report| report.status().key == key);
+        if runs_here {
             board.restarts.insert(key.to_owned());
         }
     }
 
+    /// The supervisor's endless loop: tells [`Leases`] the facts, and performs its effects.
     async fn supervise(self, context: Rc<Context>) {
         let Shared {
             directory,
@@ -106,19 +123,20 @@ impl Bridges {
             node: directory.node(),
             incarnation: directory.incarnation(),
         });
-        let mut stops = BTreeMap::new();
-        let ended = Rc::new(RefCell::new(Vec::new()));
+        let mut tasks = Tasks::default();
         loop {
             let began = Instant::now();
             let now_ms = clock::own_ms();
-            for number in ended.take() {
+            for number in tasks.ended.take() {
                 leases.on_ended(number);
-                stops.remove(&number);
+                tasks.stops.remove(&number);
                 self.board().reports.remove(&number);
             }
-            std::mem::take(&mut self.board().restarts)
-                .iter()
-                .for_each(|key| leases.restart(key));
+            let restarts = std::mem::take(&mut self.board().restarts);
+            for key in &restarts {
+                leases.restart(key);
+            }
+
             let is_retiring = self.board().is_stopping || metadata.is_stalled(now_ms);
             let leads = &|group| directory.leads(group);
             let facts = Facts {
@@ -129,39 +147,46 @@ impl Bridges {
                 is_retiring,
             };
             for effect in leases.decide(&facts) {
-                match effect {
-                    Effect::Submit(change) => context.spawn(metadata.ask(*change), || {}),
-                    Effect::Start(assignment) => {
-                        let number = assignment.holder.bridge;
-                        let (stop, stop_rx) = watch::channel(None);
-                        let ended = Rc::clone(&ended);
-                        let run = Run::new(Rc::clone(&context), *assignment, stop_rx);
-                        stops.insert(number, stop);
-                        self.board().reports.insert(number, run.report.clone());
-                        context.spawn(run.run(), move || ended.borrow_mut().push(number));
-                    }
-                    Effect::Stop(number, stop) => {
-                        if let Some(stop_tx) = stops.get(&number) {
-                            stop_tx.send_replace(Some(stop));
-                        }
-                    }
-                    Effect::CleanUp(number, bridge, successor) => {
-                        let clean_up = attempts::clean_up(Rc::clone(&context), *bridge, successor);
-                        let ended = Rc::clone(&ended);
-                        context.spawn(clean_up, move || ended.borrow_mut().push(number));
-                    }
-                }
+                self.perform(effect, &context, &mut tasks);
             }
+
             self.board().has_leases = leases.has_leases();
             let version = facts.catalog.routing_version();
             context
                 .routing_version
                 .send_if_modified(|known| std::mem::replace(known, version) != version);
             context.decided.notify_waiters();
-            let busy = began.elapsed();
-            if timeout(TICK, context.wake.notified()).await.is_ok() {
+
+            let busy_time = began.elapsed();
+            let is_woken_early = timeout(TICK, context.wake.notified()).await.is_ok();
+            if is_woken_early {
                 // However many bridges start at once, most of the thread's time is left to them.
-                sleep(TICK.min(4 * busy)).await;
+                sleep(TICK.min(4 * busy_time)).await;
+            }
+        }
+    }
+
+    fn perform(&self, effect: Effect, context: &Rc<Context>, tasks: &mut Tasks) {
+        match effect {
+            Effect::Submit(change) => context.spawn(context.shared.metadata.ask(*change), || {}),
+            Effect::Start(assignment) => {
+                let number = assignment.holder.bridge;
+                let (stop_tx, stop_rx) = watch::channel(None);
+                let run = Run::new(Rc::clone(context), *assignment, stop_rx);
+                tasks.stops.insert(number, stop_tx);
+                self.board().reports.insert(number, run.report.clone());
+                let ended = Rc::clone(&tasks.ended);
+                context.spawn(run.run(), move || ended.borrow_mut().push(number));
+            }
+            Effect::Stop(number, stop) => {
+                if let Some(stop_tx) = tasks.stops.get(&number) {
+                    stop_tx.send_replace(Some(stop));
+                }
+            }
+            Effect::CleanUp(number, bridge, successor) => {
+                let clean_up = attempts::clean_up(Rc::clone(context), *bridge, successor);
+                let ended = Rc::clone(&tasks.ended);
+                context.spawn(clean_up, move || ended.borrow_mut().push(number));
             }
         }
     }

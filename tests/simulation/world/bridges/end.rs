@@ -169,7 +169,7 @@ impl Port for End {
         self.local
             .failure
             .clone()
-            .map(Error::of_session)
+            .map(Error::from_refusal)
             .map_or(Ok(()), Err)
     }
 

@@ -5,7 +5,7 @@ use tokio::sync::{oneshot, watch};
 use warren_bridge::definition::{DeleteAfter, Job};
 use warren_bridge::leases::{Assignment, Effect, Facts, Leases, Stop};
 use warren_bridge::port::{Consumer, Message};
-use warren_bridge::pump::{Input, Memory, Next, Plan, Pump, SourceKind};
+use warren_bridge::pump::{Disposition, Input, Memory, Next, Plan, Pump, SourceKind};
 use warren_cluster::NodeId;
 use warren_directory::directory::Inbound;
 use warren_machines::metadata::{Checkpoint, NodeIncarnation, Outcome};
@@ -223,11 +223,11 @@ impl Run {
             let edit = |message: &mut Message| {
                 message.exchange = EXCHANGE.into();
                 message.queue = (setup.kind != Kind::Fanout).then(|| TARGET.into());
-                Ok(true)
+                Ok(Disposition::Forward)
             };
             let next = match self.stop {
                 Some(Stop::Fenced) => Ok(Next::Close),
-                _ => pump.turn((source, destination), &input, edit),
+                _ => pump.turn(source, destination, &input, edit),
             };
             self.memory = pump.memory;
             match next {

@@ -18,122 +18,146 @@ const RECONNECT_DELAY_MS_DEFAULT: u64 = 5_000;
 /// with connections.
 const RECONNECT_DELAY_S_MIN: f64 = 1.0;
 
+/// The keys of a parameter's value. Each key is removed when it is read.
 pub(super) struct Fields<'a> {
     /// The parameter's name.
     name: &'a str,
-    /// The keys that have not been read.
-    rest: Map<String, Value>,
+    unread: Map<String, Value>,
+    /// What is wrong with the keys that were read, a line for each fault.
     pub(super) faults: Vec<String>,
 }
 
 impl<'a> Fields<'a> {
-    pub(super) fn of(parameter: &'a Parameter) -> Self {
-        Self::new(
-            &parameter.name,
-            serde_json::from_str(&parameter.value).unwrap_or_default(),
-        )
+    pub(super) fn from_parameter(parameter: &'a Parameter) -> Self {
+        let value = serde_json::from_str(&parameter.value).unwrap_or_default();
+        Self::new(&parameter.name, value)
     }
 
     pub(super) fn new(name: &'a str, value: Value) -> Self {
-        let (rest, faults) = match object(&value) {
+        let (unread, faults) = match as_object(&value) {
             Some(fields) => (fields, Vec::new()),
             None => (Map::new(), vec![format!("{name} should be an object")]),
         };
-        Self { name, rest, faults }
+        Self {
+            name,
+            unread,
+            faults,
+        }
     }
 
     pub(super) fn parameter_name(&self) -> &str {
         self.name
     }
 
+    /// Adds keys, which replace those of the same name.
     pub(super) fn replace(&mut self, overrides: Map<String, Value>) {
-        self.rest.extend(overrides);
+        self.unread.extend(overrides);
     }
 
-    /// The faults, including the keys that nobody has read.
+    /// Returns all faults. Keys that nobody has read are one more fault.
     pub(super) fn finish(mut self) -> Vec<String> {
-        if !self.rest.is_empty() {
-            let terms = term(&Value::Object(self.rest));
+        if !self.unread.is_empty() {
+            let terms = erlang_term(&Value::Object(self.unread));
             self.faults
                 .push(format!("Unrecognised terms {terms} in {}", self.name));
         }
         self.faults
     }
 
+    /// Records a fault if the key is missing.
     pub(super) fn require(&mut self, key: &str) {
-        if !self.rest.contains_key(key) {
+        if !self.unread.contains_key(key) {
             self.faults
                 .push(format!("Key \"{key}\" not found in {}", self.name));
         }
     }
 
-    /// Reads the first that is present of `keys`: a key and its older names, with spaces between
-    /// them.
+    /// Reads a key under all of its names, the newest first, and returns the first valid value. For
+    /// a value that `parse` rejects, records a fault that says what was `expected`.
     pub(super) fn read<T>(
         &mut self,
-        keys: &str,
+        keys: &[&str],
         expected: &str,
         parse: impl Fn(&Value) -> Option<T>,
     ) -> Option<T> {
-        let mut first = None;
-        for key in keys.split(' ') {
-            let Some(value) = self.rest.shift_remove(key) else {
+        let mut first_valid = None;
+        for &key in keys {
+            let Some(value) = self.unread.shift_remove(key) else {
                 continue;
             };
             let parsed = parse(&value);
             if parsed.is_none() {
-                self.faults.push(format!(
-                    "{key} should be {expected}, actually was {}",
-                    term(&value)
-                ));
+                let actual = erlang_term(&value);
+                self.faults
+                    .push(format!("{key} should be {expected}, actually was {actual}"));
             }
-            first = first.or(parsed);
+            first_valid = first_valid.or(parsed);
         }
-        first
+        first_valid
     }
 
-    /// A negative number counts as 0.
-    pub(super) fn number(&mut self, keys: &str) -> Option<u64> {
+    /// Reads a number, and rounds it down. A negative number counts as 0.
+    pub(super) fn number(&mut self, keys: &[&str]) -> Option<u64> {
         self.read(keys, "a number", |value| Some(value.as_f64()? as u64))
     }
 
-    pub(super) fn boolean(&mut self, keys: &str) -> Option<bool> {
+    pub(super) fn octet(&mut self, key: &str) -> Option<u8> {
+        self.read(&[key], "a number up to 255", |value| {
+            value.as_u64()?.try_into().ok()
+        })
+    }
+
+    pub(super) fn boolean(&mut self, keys: &[&str]) -> Option<bool> {
         self.read(keys, "boolean", Value::as_bool)
     }
 
-    pub(super) fn text(&mut self, key: &str) -> Option<ShortStr> {
-        let text = self.read(key, "binary", |value| value.as_str().map(ShortStr::new))?;
-        text.inspect_err(|_| self.faults.push(format!("{key} is longer than 255 bytes")))
-            .ok()
+    /// Reads a boolean whose default is false.
+    pub(super) fn flag(&mut self, keys: &[&str]) -> bool {
+        self.boolean(keys).unwrap_or(false)
     }
 
-    /// A text for which empty means absent.
+    /// Reads a text of at most 255 bytes.
+    pub(super) fn text(&mut self, key: &str) -> Option<ShortStr> {
+        let text = self.read(&[key], "binary", |value| value.as_str().map(ShortStr::new))?;
+        if text.is_err() {
+            self.faults.push(format!("{key} is longer than 255 bytes"));
+        }
+        text.ok()
+    }
+
+    /// Reads a text for which empty means absent.
     pub(super) fn name(&mut self, key: &str) -> Option<ShortStr> {
         self.text(key).filter(|name| !name.is_empty())
     }
 
+    /// Reads a text that must be one of `choices`.
     pub(super) fn choice(&mut self, key: &str, choices: &[&'static str]) -> Option<&'static str> {
-        let expected = format!("one of {}", term(&choices.into()));
-        self.read(key, &expected, |value| {
+        let expected = format!("one of {}", erlang_term(&choices.into()));
+        self.read(&[key], &expected, |value| {
             choices.iter().copied().find(|choice| value == choice)
         })
     }
 
-    pub(super) fn object(&mut self, keys: &str) -> Map<String, Value> {
-        self.read(keys, "a map", object).unwrap_or_default()
+    /// Reads a JSON object. An absent one counts as empty.
+    pub(super) fn object(&mut self, keys: &[&str]) -> Map<String, Value> {
+        self.read(keys, "a map", as_object).unwrap_or_default()
     }
 
+    /// Reads a JSON object as an AMQP table. An absent one counts as empty.
     pub(super) fn table(&mut self, key: &str) -> Table {
-        let table = from_json(&self.object(key));
-        table
-            .map_err(|error| self.faults.push(format!("{key}: {error}")))
-            .unwrap_or_default()
+        match from_json(&self.object(&[key])) {
+            Ok(table) => table,
+            Err(error) => {
+                self.faults.push(format!("{key}: {error}"));
+                Table::default()
+            }
+        }
     }
 
-    /// A required URI, or a list of them.
+    /// Reads a required URI, or a list of them. Returns the valid ones.
     pub(super) fn uris(&mut self, key: &str, default_vhost: &str) -> Vec<Uri> {
         self.require(key);
-        let items = match self.rest.shift_remove(key) {
+        let items = match self.unread.shift_remove(key) {
             None => return Vec::new(),
             Some(Value::Array(items)) if items.len() > URIS_MAX => {
                 self.faults
@@ -143,68 +167,87 @@ impl<'a> Fields<'a> {
             Some(Value::Array(items)) if !items.is_empty() => items,
             Some(other) => vec![other],
         };
-        let parse = |item: &Value| {
-            let text = item.as_str();
-            let text =
-                text.ok_or_else(|| format!("{key} should be binary, actually was {}", term(item)))?;
-            if text.len() > URI_LEN_MAX {
-                return Err(format!("{key} is longer than {URI_LEN_MAX} bytes"));
+
+        let mut uris = Vec::new();
+        for item in &items {
+            if let Some(uri) = self.parse_uri(key, item, default_vhost) {
+                uris.push(uri);
             }
-            let uri =
-                Uri::parse(text, default_vhost).and_then(|uri| Options::of(&uri).map(|_| uri));
-            uri.map_err(|why| format!("\"{}\" not a valid URI: {why}", without_secrets(text)))
-        };
-        items
-            .iter()
-            .filter_map(|item| parse(item).map_err(|fault| self.faults.push(fault)).ok())
-            .collect()
+        }
+        uris
     }
 
-    pub(super) fn flow(&mut self, prefetch_keys: &str) -> Flow {
-        let delay = self.read("reconnect-delay", "a number", Value::as_f64);
-        let delay = delay.map(|seconds| {
-            if seconds > 0.0 {
-                seconds.max(RECONNECT_DELAY_S_MIN)
-            } else {
-                0.0
+    /// Parses one of the URIs of `key`, or records why it is invalid.
+    fn parse_uri(&mut self, key: &str, item: &Value, default_vhost: &str) -> Option<Uri> {
+        let Some(text) = item.as_str() else {
+            let actual = erlang_term(item);
+            self.faults
+                .push(format!("{key} should be binary, actually was {actual}"));
+            return None;
+        };
+        if text.len() > URI_LEN_MAX {
+            self.faults
+                .push(format!("{key} is longer than {URI_LEN_MAX} bytes"));
+            return None;
+        }
+
+        let shown = without_secrets(text);
+        let fault = match Uri::parse(text, default_vhost) {
+            Ok(uri) => match Options::from_uri(&uri) {
+                Ok(_) => return Some(uri),
+                Err(why) => format!("\"{shown}\" not a valid URI: {why}"),
+            },
+            Err(why) => format!("\"{shown}\" not a valid URI: {why}"),
+        };
+        self.faults.push(fault);
+        None
+    }
+
+    /// Reads the keys that shovels and upstreams have in common.
+    pub(super) fn flow(&mut self, prefetch_keys: &[&str]) -> Flow {
+        let reconnect_delay_ms = match self.read(&["reconnect-delay"], "a number", Value::as_f64) {
+            None => RECONNECT_DELAY_MS_DEFAULT,
+            Some(seconds) if seconds > 0.0 => {
+                (seconds.max(RECONNECT_DELAY_S_MIN) * 1e3).ceil() as u64
             }
-        });
-        let prefetch = self.number(prefetch_keys);
+            Some(_) => 0,
+        };
+        let prefetch = match self.number(prefetch_keys) {
+            Some(count) => count.try_into().unwrap_or(u16::MAX),
+            None => PREFETCH_DEFAULT,
+        };
+        let ack_mode = self.choice("ack-mode", &["no-ack", "on-publish", "on-confirm"]);
         Flow {
-            is_no_ack: self.choice("ack-mode", &["no-ack", "on-publish", "on-confirm"])
-                == Some("no-ack"),
-            prefetch: prefetch.map_or(PREFETCH_DEFAULT, |count| {
-                count.try_into().unwrap_or(u16::MAX)
-            }),
-            reconnect_delay_ms: delay.map_or(RECONNECT_DELAY_MS_DEFAULT, |seconds| {
-                (seconds * 1e3).ceil() as u64
-            }),
+            is_no_ack: ack_mode == Some("no-ack"),
+            prefetch,
+            reconnect_delay_ms,
         }
     }
 }
 
-/// Erlang has one term for the empty list and the empty object, so exports have either.
-fn object(value: &Value) -> Option<Map<String, Value>> {
-    let is_empty = value.as_array().is_some_and(Vec::is_empty);
-    value
-        .as_object()
-        .cloned()
-        .or_else(|| is_empty.then(Map::new))
+/// Copies a JSON object. An empty list counts as an empty object, because Erlang has one term for
+/// both, so RabbitMQ's exports have either.
+fn as_object(value: &Value) -> Option<Map<String, Value>> {
+    match value {
+        Value::Object(fields) => Some(fields.clone()),
+        Value::Array(items) if items.is_empty() => Some(Map::new()),
+        _ => None,
+    }
 }
 
-/// A value as Erlang prints it. A URI loses its secrets.
-fn term(value: &Value) -> String {
+/// Formats a value as Erlang prints it. A URI loses its secrets.
+fn erlang_term(value: &Value) -> String {
     let list = |items: Vec<String>| format!("[{}]", items.join(","));
     match value {
         Value::String(text) if text.contains("://") => format!("<<{:?}>>", without_secrets(text)),
         Value::String(text) => format!("<<{text:?}>>"),
-        Value::Array(items) => list(items.iter().map(term).collect()),
-        Value::Object(fields) => list(
-            fields
+        Value::Array(items) => list(items.iter().map(erlang_term).collect()),
+        Value::Object(fields) => {
+            let pairs = fields
                 .iter()
-                .map(|(key, value)| format!("{{<<{key:?}>>,{}}}", term(value)))
-                .collect(),
-        ),
+                .map(|(key, value)| format!("{{<<{key:?}>>,{}}}", erlang_term(value)));
+            list(pairs.collect())
+        }
         other => other.to_string(),
     }
 }

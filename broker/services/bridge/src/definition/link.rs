@@ -16,12 +16,13 @@ use super::{Bridge, Flow, Job, UPSTREAM, UPSTREAM_SET};
 /// The implicit set of all upstreams of a vhost.
 const ALL: &str = "all";
 
+/// A federation link: it fetches messages from one upstream for one local exchange or queue.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Link {
     pub kind: Kind,
     /// The exchange's or queue's name here.
     pub local: ShortStr,
-    /// Its name at the upstream.
+    /// The exchange's or queue's name at the upstream.
     pub remote: ShortStr,
     /// The name of the policy that causes the link.
     pub policy: String,
@@ -35,20 +36,27 @@ pub enum Kind {
     Queue,
 }
 
+/// The settings of a federation upstream.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Upstream {
     /// Alternatives. A URI without a host is this cluster.
     pub uris: Vec<Uri>,
     pub flow: Flow,
+    /// The exchange's name at the upstream, if that differs from the local one.
     exchange: Option<ShortStr>,
+    /// The queue's name at the upstream, if that differs from the local one.
     queue: Option<ShortStr>,
+    /// Whether messages keep their `user_id` property (`trust-user-id`).
     pub keeps_user_id: bool,
+    /// How many exchange links a message may cross.
     pub hops_max: u16,
-    /// These three are arguments of an exchange link's queue at the upstream.
+    /// The `x-expires` of an exchange link's queue at the upstream.
     pub expires_ms: Option<u64>,
+    /// The `x-message-ttl` of an exchange link's queue at the upstream.
     pub message_ttl_ms: Option<u64>,
+    /// The `x-queue-type` of an exchange link's queue at the upstream.
     pub queue_type: &'static str,
-    /// Whether that queue is deleted with the link.
+    /// Whether an exchange link's queue at the upstream is deleted with the link.
     pub cleans_up: bool,
     pub consumer_tag: ShortStr,
 }
@@ -64,21 +72,21 @@ impl Upstream {
     /// Reads the keys that a set can override.
     fn read_options(fields: &mut Fields<'_>) -> Self {
         // These have no effect.
-        fields.boolean("bind-nowait");
+        fields.boolean(&["bind-nowait"]);
         fields.choice("channel-use-mode", &["multiple", "single"]);
         fields.text("ha-policy");
         let default_tag = ShortStr::cut(&format!("federation-link-{}", fields.parameter_name()));
         Self {
             uris: Vec::new(),
-            flow: fields.flow("prefetch-count"),
+            flow: fields.flow(&["prefetch-count"]),
             exchange: fields.name("exchange"),
             queue: fields.name("queue"),
-            keeps_user_id: fields.boolean("trust-user-id") == Some(true),
+            keeps_user_id: fields.flag(&["trust-user-id"]),
             hops_max: fields
-                .number("max-hops")
+                .number(&["max-hops"])
                 .map_or(1, |hops| hops.min(i16::MAX as u64) as u16),
-            expires_ms: fields.number("expires").filter(|ms| *ms > 0),
-            message_ttl_ms: fields.number("message-ttl"),
+            expires_ms: fields.number(&["expires"]).filter(|ms| *ms > 0),
+            message_ttl_ms: fields.number(&["message-ttl"]),
             queue_type: fields
                 .choice("queue-type", &["classic", "quorum"])
                 .unwrap_or("classic"),
@@ -89,143 +97,191 @@ impl Upstream {
     }
 }
 
+/// The faults of an upstream set's parameter, a line for each.
 pub(super) fn set_faults(set: &Parameter) -> Vec<String> {
     let Ok(members) = serde_json::from_str::<Vec<Value>>(&set.value) else {
         return vec![format!("{} should be a list of upstreams", set.name)];
     };
-    let faults = |member| {
+    let mut faults = Vec::new();
+    for member in members {
         let mut fields = Fields::new(&set.name, member);
         fields.require("upstream");
         fields.text("upstream");
         Upstream::read_options(&mut fields);
-        fields.finish()
-    };
-    members.into_iter().flat_map(faults).collect()
+        faults.extend(fields.finish());
+    }
+    faults
 }
 
-/// An upstream as a policy selects it, with the overrides of its set; its faults; and the user who
-/// limits its links.
-type Selected<'a> = (&'a Parameter, Arc<Upstream>, Vec<String>, Option<&'a Owner>);
+/// An upstream as a policy selects it.
+struct SelectedUpstream<'a> {
+    parameter: &'a Parameter,
+    /// The parameter's settings, with the overrides of the set through which it is selected.
+    upstream: Arc<Upstream>,
+    faults: Vec<String>,
+    /// The tenant whose permissions limit the upstream's links.
+    owner: Option<&'a Owner>,
+}
 
-/// Appends the links of a vhost.
+impl<'a> SelectedUpstream<'a> {
+    fn new(parameter: &'a Parameter, overrides: Map<String, Value>) -> Self {
+        let mut fields = Fields::from_parameter(parameter);
+        fields.replace(overrides);
+        let upstream = Upstream::read(&mut fields, &parameter.vhost);
+        Self {
+            parameter,
+            upstream: Arc::new(upstream),
+            faults: fields.finish(),
+            owner: parameter.user.as_ref(),
+        }
+    }
+
+    /// Makes the owner of a set the owner of this member. A set's overrides can name any queue, so
+    /// they must not get the permissions of whoever has set the upstream.
+    fn restrict_to(&mut self, set_owner: &'a Owner) {
+        self.owner = Some(set_owner);
+
+        let user_key @ (_, user) = &set_owner.principal().user_key();
+        let upstream_owner = self.parameter.user.as_ref();
+        let has_same_owner =
+            upstream_owner.is_some_and(|owner| owner.principal().user_key() == *user_key);
+        let is_local = self.upstream.uris.iter().any(|uri| uri.host.is_empty());
+        if is_local && !has_same_owner {
+            self.faults.push(format!(
+                "user '{user}' may not put another user's local upstream into a set"
+            ));
+        }
+    }
+}
+
+/// Appends the links of a vhost to `bridges`: first those of its exchanges, then of its queues.
 pub(super) fn add_links(catalog: &Catalog, vhost: &str, bridges: &mut Vec<Bridge>) {
     if catalog.parameters_of(vhost, UPSTREAM).next().is_none() {
         return;
     }
-    let policies = catalog.policies(vhost, false);
-    let selected: BTreeMap<&str, _> = policies
-        .map(|policy| (&*policy.set.name, select(catalog, vhost, policy)))
+    let by_policy: BTreeMap<&str, _> = catalog
+        .policies(vhost, false)
+        .map(|policy| (&*policy.set.name, select_upstreams(catalog, vhost, policy)))
         .collect();
     let upstreams_of = |policies: &EffectivePolicies| {
-        let (policy, upstreams) = selected.get_key_value(&*policies.user.as_ref()?.set.name)?;
+        let (policy, upstreams) = by_policy.get_key_value(&*policies.user.as_ref()?.set.name)?;
         (!upstreams.is_empty()).then_some((*policy, upstreams))
     };
-    let exchanges = catalog.exchanges(vhost).filter_map(|exchange| {
-        let upstreams = upstreams_of(&exchange.policies)?;
-        (!exchange.internal && !exchange.name.is_empty()).then_some((
-            Kind::Exchange,
-            &*exchange.name,
-            upstreams,
-        ))
-    });
-    let queues = catalog.queues(vhost).filter_map(|queue| {
-        let upstreams = upstreams_of(&queue.policies)?;
+
+    for exchange in catalog.exchanges(vhost) {
+        let Some((policy, upstreams)) = upstreams_of(&exchange.policies) else {
+            continue;
+        };
+        if !exchange.internal && !exchange.name.is_empty() {
+            add_links_of(Kind::Exchange, &exchange.name, policy, upstreams, bridges);
+        }
+    }
+    for queue in catalog.queues(vhost) {
+        let Some((policy, upstreams)) = upstreams_of(&queue.policies) else {
+            continue;
+        };
         let is_exempt = queue.kind == metadata::Kind::Stream
             || queue.arguments.unpack().contains("x-internal-purpose");
-        (!is_exempt).then_some((Kind::Queue, &*queue.name, upstreams))
-    });
-    for (kind, name, (policy, upstreams)) in exchanges.chain(queues) {
-        let mut keys = BTreeSet::new();
-        for (parameter, upstream, faults, user) in upstreams {
-            let remote = match kind {
-                Kind::Exchange => &upstream.exchange,
-                Kind::Queue => &upstream.queue,
-            };
-            let link = Link {
-                kind,
-                local: ShortStr::cut(name),
-                remote: remote.clone().unwrap_or_else(|| ShortStr::cut(name)),
-                policy: policy.to_owned(),
-                upstream: Arc::clone(upstream),
-            };
-            let bridge = Bridge {
-                user: user.cloned(),
-                ..Bridge::new(parameter, faults, Job::Link(Box::new(link)))
-            };
-            // A set may list an upstream twice.
-            if keys.insert(bridge.key.clone()) {
-                bridges.push(bridge);
-            }
+        if !is_exempt {
+            add_links_of(Kind::Queue, &queue.name, policy, upstreams, bridges);
         }
     }
 }
 
-/// The upstreams that a policy names, as far as they exist.
-fn select<'a>(catalog: &'a Catalog, vhost: &'a str, policy: &Policy) -> Vec<Selected<'a>> {
-    let named = |key| policy.set.definition.get(key).and_then(Value::as_str);
-    let all = catalog.parameters_of(vhost, UPSTREAM);
-    let plain = |upstream: &'a Arc<Parameter>| with_overrides(upstream, Map::new());
-    match (
-        named(UPSTREAM),
-        named(UPSTREAM_SET),
-        named("federation-upstream-pattern"),
-    ) {
-        (Some(name), ..) => catalog
-            .parameter(vhost, UPSTREAM, name)
-            .map(plain)
-            .into_iter()
-            .collect(),
-        (_, Some(ALL), _) => all.map(plain).collect(),
-        (_, Some(name), _) => {
-            let set = catalog.parameter(vhost, UPSTREAM_SET, name);
-            let members = set
-                .and_then(|set| serde_json::from_str::<Vec<Map<String, Value>>>(&set.value).ok());
-            let member = |mut overrides: Map<String, Value>| {
-                overrides.remove("uri");
-                let upstream =
-                    catalog.parameter(vhost, UPSTREAM, overrides.remove("upstream")?.as_str()?)?;
-                let mut selected = with_overrides(upstream, overrides);
-                // Overrides can name any queue, so they must not get the permissions of whoever set
-                // the upstream.
-                if let Some(owner) = set.and_then(|set| set.user.as_ref()) {
-                    selected.3 = Some(owner);
-                    let user_key @ (_, user) = &owner.principal().user_key();
-                    let is_own = upstream
-                        .user
-                        .as_ref()
-                        .is_some_and(|other| other.principal().user_key() == *user_key);
-                    if !is_own && selected.1.uris.iter().any(|uri| uri.host.is_empty()) {
-                        selected.2.push(format!(
-                            "user '{user}' may not put another user's local upstream into a set"
-                        ));
-                    }
-                }
-                Some(selected)
-            };
-            members.into_iter().flatten().filter_map(member).collect()
-        }
-        (.., pattern) => {
-            let pattern = pattern.and_then(|pattern| Pattern::new(pattern).ok());
-            let matches = |name| {
-                pattern
-                    .as_ref()
-                    .is_some_and(|pattern| pattern.matches(name))
-            };
-            all.filter(|upstream| matches(&upstream.name))
-                .map(plain)
-                .collect()
+/// Appends to `bridges` a link from each of the `upstreams` to the exchange or queue `name`.
+fn add_links_of(
+    kind: Kind,
+    name: &str,
+    policy: &str,
+    upstreams: &[SelectedUpstream<'_>],
+    bridges: &mut Vec<Bridge>,
+) {
+    let mut keys = BTreeSet::new();
+    for selected in upstreams {
+        let remote = match kind {
+            Kind::Exchange => &selected.upstream.exchange,
+            Kind::Queue => &selected.upstream.queue,
+        };
+        let link = Link {
+            kind,
+            local: ShortStr::cut(name),
+            remote: remote.clone().unwrap_or_else(|| ShortStr::cut(name)),
+            policy: policy.to_owned(),
+            upstream: Arc::clone(&selected.upstream),
+        };
+        let bridge = Bridge {
+            user: selected.owner.cloned(),
+            ..Bridge::new(
+                selected.parameter,
+                &selected.faults,
+                Job::Link(Box::new(link)),
+            )
+        };
+
+        // A set may list an upstream twice.
+        let is_new = keys.insert(bridge.key.clone());
+        if is_new {
+            bridges.push(bridge);
         }
     }
 }
 
-fn with_overrides(parameter: &Parameter, overrides: Map<String, Value>) -> Selected<'_> {
-    let mut fields = Fields::of(parameter);
-    fields.replace(overrides);
-    let upstream = Upstream::read(&mut fields, &parameter.vhost);
-    (
-        parameter,
-        Arc::new(upstream),
-        fields.finish(),
-        parameter.user.as_ref(),
-    )
+/// The existing upstreams that a policy selects: by name, or else by a set, or else by a pattern.
+fn select_upstreams<'a>(
+    catalog: &'a Catalog,
+    vhost: &'a str,
+    policy: &Policy,
+) -> Vec<SelectedUpstream<'a>> {
+    let policy_text = |key| policy.set.definition.get(key).and_then(Value::as_str);
+    let without_overrides =
+        |upstream: &'a Arc<Parameter>| SelectedUpstream::new(upstream, Map::new());
+
+    if let Some(name) = policy_text(UPSTREAM) {
+        let upstream = catalog.parameter(vhost, UPSTREAM, name);
+        return upstream.into_iter().map(without_overrides).collect();
+    }
+
+    let upstreams = catalog.parameters_of(vhost, UPSTREAM);
+    match policy_text(UPSTREAM_SET) {
+        Some(ALL) => return upstreams.map(without_overrides).collect(),
+        Some(name) => return select_set_members(catalog, vhost, name),
+        None => {}
+    }
+
+    let Some(Ok(pattern)) = policy_text("federation-upstream-pattern").map(Pattern::new) else {
+        return Vec::new();
+    };
+    upstreams
+        .filter(|upstream| pattern.matches(&upstream.name))
+        .map(without_overrides)
+        .collect()
+}
+
+/// The existing upstreams that the set `name` lists, each with the set's overrides.
+fn select_set_members<'a>(
+    catalog: &'a Catalog,
+    vhost: &'a str,
+    name: &str,
+) -> Vec<SelectedUpstream<'a>> {
+    let Some(set) = catalog.parameter(vhost, UPSTREAM_SET, name) else {
+        return Vec::new();
+    };
+    let members: Vec<Map<String, Value>> = serde_json::from_str(&set.value).unwrap_or_default();
+
+    let mut upstreams = Vec::new();
+    for mut overrides in members {
+        overrides.remove("uri");
+        let Some(Value::String(upstream_name)) = overrides.remove("upstream") else {
+            continue;
+        };
+        let Some(parameter) = catalog.parameter(vhost, UPSTREAM, &upstream_name) else {
+            continue;
+        };
+        let mut selected = SelectedUpstream::new(parameter, overrides);
+        if let Some(set_owner) = &set.user {
+            selected.restrict_to(set_owner);
+        }
+        upstreams.push(selected);
+    }
+    upstreams
 }

@@ -12,6 +12,7 @@ use super::fields::Fields;
 /// A shorter `src-delete-after-duration` is raised to this.
 const LIFETIME_S_MIN: u64 = 60;
 
+/// The settings of a shovel.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Shovel {
     pub source: Address,
@@ -55,57 +56,63 @@ pub enum DeleteAfter {
     Count(u64),
 }
 
+/// How a shovel from an exchange gets its messages: by a binding to a queue of its own.
+#[derive(PartialEq)]
+pub(crate) struct Subscription {
+    /// Where the queue is, in the form of [`Shovel::queue_place`].
+    queue_place: String,
+    pub(crate) exchange: ShortStr,
+    pub(crate) routing_key: ShortStr,
+}
+
 impl Shovel {
     /// Identifies where a shovel from an exchange has its own queue. Hosts and logins may change
-    /// without changing it.
+    /// without changing it. `None` for a shovel from a queue.
     pub(crate) fn queue_place(&self) -> Option<String> {
-        let uri = self
-            .source
-            .uris
-            .first()
-            .filter(|_| self.source.exchange.is_some())?;
-        Some(format!("{} {}", uri.host.is_empty(), uri.vhost))
+        match (&self.source.exchange, self.source.uris.first()) {
+            (Some(_), Some(uri)) => Some(format!("{} {}", uri.host.is_empty(), uri.vhost)),
+            _ => None,
+        }
     }
 
-    /// That place, and the exchange and key of the queue's binding.
-    pub(crate) fn subscription(&self) -> Option<(String, ShortStr, ShortStr)> {
-        Some((
-            self.queue_place()?,
-            self.source.exchange.clone()?,
-            self.source.routing_key.clone().unwrap_or_default(),
-        ))
+    /// The binding of the shovel's own queue. `None` for a shovel from a queue.
+    pub(crate) fn subscription(&self) -> Option<Subscription> {
+        Some(Subscription {
+            queue_place: self.queue_place()?,
+            exchange: self.source.exchange.clone()?,
+            routing_key: self.source.routing_key.clone().unwrap_or_default(),
+        })
     }
 
+    /// Reads a shovel's keys. Their faults are recorded in `fields`.
     pub(super) fn read(fields: &mut Fields<'_>) -> Self {
-        let expected = "a number greater than or equal to 0, \"never\" or \"queue-length\"";
-        let delete_after =
-            fields.read(
-                "src-delete-after delete-after",
-                expected,
-                |value| match value.as_str() {
-                    Some("never") => Some(DeleteAfter::Never),
-                    Some("queue-length") => Some(DeleteAfter::QueueLength),
-                    _ => value.as_u64().map(DeleteAfter::Count),
-                },
-            );
+        let delete_after = fields.read(
+            &["src-delete-after", "delete-after"],
+            "a number greater than or equal to 0, \"never\" or \"queue-length\"",
+            |value| match value.as_str() {
+                Some("never") => Some(DeleteAfter::Never),
+                Some("queue-length") => Some(DeleteAfter::QueueLength),
+                _ => value.as_u64().map(DeleteAfter::Count),
+            },
+        );
         let shovel = Self {
             source: Address::read(fields, "src"),
             destination: Address::read(fields, "dest"),
-            flow: fields.flow("src-prefetch-count prefetch-count"),
+            flow: fields.flow(&["src-prefetch-count", "prefetch-count"]),
             delete_after: delete_after.unwrap_or(DeleteAfter::Never),
             lifetime_s: fields
-                .number("src-delete-after-duration")
+                .number(&["src-delete-after-duration"])
                 .map(|seconds| seconds.max(LIFETIME_S_MIN)),
             consumer_tag: fields.name("src-consumer-name"),
             consumer_arguments: fields.table("src-consumer-args"),
-            adds_forward_headers: fields.boolean("dest-add-forward-headers add-forward-headers")
-                == Some(true),
-            adds_timestamp: fields.boolean("dest-add-timestamp-header add-timestamp-header")
-                == Some(true),
-            properties: properties(fields),
-            is_internal: fields.boolean("internal") == Some(true),
+            adds_forward_headers: fields.flag(&["dest-add-forward-headers", "add-forward-headers"]),
+            adds_timestamp: fields.flag(&["dest-add-timestamp-header", "add-timestamp-header"]),
+            properties: read_properties(fields),
+            is_internal: fields.flag(&["internal"]),
         };
-        fields.object("internal_owner");
+        // This key is accepted, and has no effect.
+        fields.object(&["internal_owner"]);
+
         if shovel.source.queue.is_none() && shovel.source.exchange.is_none() {
             fields
                 .faults
@@ -121,7 +128,7 @@ impl Shovel {
 }
 
 impl Address {
-    /// `side` is the prefix of its keys.
+    /// Reads the keys of one end of a shovel. `side` is their prefix: `src` or `dest`.
     fn read(fields: &mut Fields<'_>, side: &str) -> Self {
         let key = |name| format!("{side}-{name}");
         let protocol = fields.choice(&key("protocol"), &["amqp10", "amqp091", "local"]);
@@ -130,12 +137,16 @@ impl Address {
             uris: fields.uris(&key("uri"), "/"),
             queue: fields.name(&key("queue")),
             queue_arguments: fields.table(&key("queue-args")),
-            is_predeclared: fields.boolean(&key("predeclared")),
+            is_predeclared: fields.boolean(&[&key("predeclared")]),
             exchange: fields.text(&key("exchange")),
             routing_key: fields.text(&key("exchange-key")),
         };
         match address.protocol {
-            "local" => address.uris.iter_mut().for_each(|uri| uri.host.clear()),
+            "local" => {
+                for uri in &mut address.uris {
+                    uri.host.clear();
+                }
+            }
             "amqp10" => fields.faults.push(format!(
                 "{side}-protocol amqp10 is not supported: use amqp091 or local"
             )),
@@ -158,18 +169,14 @@ impl Address {
     }
 }
 
-fn properties(outer: &mut Fields<'_>) -> Option<Bytes> {
-    let given = outer.object("dest-publish-properties publish-properties");
-    let mut fields = Fields::new("publish-properties", Value::Object(given));
-    let mut octet = |key| {
-        fields.read(key, "a number up to 255", |value| {
-            value.as_u64()?.try_into().ok()
-        })
-    };
+/// Reads and encodes the properties that a shovel sets on its messages. `None` if it sets none.
+fn read_properties(outer: &mut Fields<'_>) -> Option<Bytes> {
+    let object = outer.object(&["dest-publish-properties", "publish-properties"]);
+    let mut fields = Fields::new("publish-properties", Value::Object(object));
     let properties = Properties {
-        delivery_mode: octet("delivery_mode"),
-        priority: octet("priority"),
-        timestamp: fields.number("timestamp"),
+        delivery_mode: fields.octet("delivery_mode"),
+        priority: fields.octet("priority"),
+        timestamp: fields.number(&["timestamp"]),
         content_type: fields.text("content_type"),
         content_encoding: fields.text("content_encoding"),
         correlation_id: fields.text("correlation_id"),

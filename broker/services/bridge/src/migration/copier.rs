@@ -116,7 +116,7 @@ impl Copier {
             };
             destination = Some((
                 open.await
-                    .map_err(|refusal| Error::of_session(refusal).text)?,
+                    .map_err(|refusal| Error::from_refusal(refusal).text)?,
                 Local::default(),
             ));
         }
@@ -403,7 +403,8 @@ impl Task {
             client::Error::Cancelled(tag) => self.queue_of(tag),
             _ => None,
         };
-        Error::of_client(error).at(&at.map_or_else(|| "the source".to_owned(), |at| self.place(at)))
+        Error::from_client(error)
+            .with_label(&at.map_or_else(|| "the source".to_owned(), |at| self.place(at)))
     }
 
     fn place(&self, at: usize) -> String {
@@ -422,7 +423,7 @@ impl Task {
                     Error::new("the source has sent a message that nobody has asked for")
                 })?;
                 self.on_message(at, event_of(message))
-                    .map_err(|error| error.at(&self.place(at)))?;
+                    .map_err(|error| error.with_label(&self.place(at)))?;
             }
             client::Event::Reply(reply) => match (*reply, self.round) {
                 (Method::BasicGetEmpty { .. }, _) => _ = self.gets.pop_front(),
@@ -539,7 +540,10 @@ impl Task {
             self.report(at);
             return Ok(true);
         };
-        if !client.has_room(message.len()).map_err(Error::of_session)? {
+        if !client
+            .has_room(message.len())
+            .map_err(Error::from_refusal)?
+        {
             self.waiting = Some((at, message));
             return Ok(false);
         }
@@ -549,7 +553,7 @@ impl Task {
         note.keeps_deaths = keeps_deaths;
         message.queue = Some(ShortStr::cut(&self.queues[at].take.queue));
         let published = client.update(|state| local.publish(state, &message, Queues::All));
-        published.map_err(|refusal| Error::of_session(refusal).at(&self.place(at)))?;
+        published.map_err(|refusal| Error::from_refusal(refusal).with_label(&self.place(at)))?;
         self.published += 1;
         self.unconfirmed.insert(self.published, at);
         Ok(true)
@@ -557,7 +561,7 @@ impl Task {
 
     fn take_confirms(&mut self) -> Result<()> {
         while let Some((client, local)) = &mut self.destination {
-            client.check().map_err(Error::of_session)?;
+            client.check().map_err(Error::from_refusal)?;
             let (number, why) = match client.take(|state| local.next_event(state)) {
                 None => break,
                 Some(Event::Confirmed(last, multiple)) => {
@@ -579,9 +583,8 @@ impl Task {
                 Some(_) => return Err(Error::new("a queue is missing here")),
             };
             let at = self.unconfirmed.get(&number);
-            return Err(
-                Error::new(why).at(&at.map_or_else(|| "a queue".to_owned(), |at| self.place(*at)))
-            );
+            return Err(Error::new(why)
+                .with_label(&at.map_or_else(|| "a queue".to_owned(), |at| self.place(*at))));
         }
         Ok(())
     }

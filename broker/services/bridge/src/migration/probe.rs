@@ -39,7 +39,7 @@ impl Probe {
             let window = &queues[counts.len()..queues.len().min(counts.len() + WINDOW)];
             self.count_some(window, &mut counts)
                 .await
-                .map_err(|error| Error::of_handshake(error).text)?;
+                .map_err(|error| Error::from_handshake(error).text)?;
         }
         Ok(counts)
     }
@@ -59,7 +59,7 @@ impl Probe {
         for _ in queues {
             match self.0.queue_counts().await {
                 Err(error @ client::Error::ChannelClosed(..)) => {
-                    counts.push(if Error::of_client(error).is_queue_gone() {
+                    counts.push(if Error::from_client(error).is_queue_gone() {
                         Counted::Deleted
                     } else {
                         Counted::Down

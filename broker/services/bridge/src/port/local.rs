@@ -21,6 +21,8 @@ pub struct Local {
 }
 
 impl Local {
+    /// Takes the session's next event. Returns and misses come before the confirms that follow
+    /// them.
     pub fn next_event(&mut self, state: &mut State) -> Option<Event> {
         if state.take_unrouted() {
             return Some(Event::Returned);
@@ -34,25 +36,30 @@ impl Local {
                 self.queue.as_deref(),
             )));
         }
-        Some(match state.take_confirm() {
-            Some(Confirm::Ack { tag, multiple }) => Event::Confirmed(tag, multiple),
-            Some(Confirm::Nack { tag, .. }) => Event::Refused(tag, false),
-            None => match state
-                .take_reply()?
-                .map_err(|refusal| self.failure = Some(refusal))
-                .ok()?
-            {
-                Reply::Answer(Answer::Queue {
-                    ready, consumers, ..
-                }) => Event::Answered { ready, consumers },
-                _ => Event::Answered {
-                    ready: 0,
-                    consumers: 0,
-                },
-            },
-        })
+        match state.take_confirm() {
+            Some(Confirm::Ack { tag, multiple }) => return Some(Event::Confirmed(tag, multiple)),
+            Some(Confirm::Nack { tag, .. }) => return Some(Event::Refused(tag, false)),
+            None => {}
+        }
+        match state.take_reply()? {
+            Ok(Reply::Answer(Answer::Queue {
+                ready, consumers, ..
+            })) => Some(Event::Answered { ready, consumers }),
+            Ok(_) => Some(Event::Answered {
+                ready: 0,
+                consumers: 0,
+            }),
+            Err(refusal) => {
+                self.failure = Some(refusal);
+                None
+            }
+        }
     }
 
+    /// Passes a pump's command to the session.
+    ///
+    /// # Errors
+    /// If the session refuses the command at once.
     pub fn send(&mut self, state: &mut State, command: Command) -> Result<(), Refusal> {
         match command {
             Command::Consume(Consumer {
@@ -77,6 +84,10 @@ impl Local {
         }
     }
 
+    /// Publishes a message through the session, in its original encoding if it is unedited.
+    ///
+    /// # Errors
+    /// If the session refuses the publish at once.
     pub fn publish(
         &mut self,
         state: &mut State,
@@ -102,16 +113,17 @@ impl Local {
     }
 }
 
+/// Converts a delivery from a local `queue` into a bridge's message, without copying its bytes.
 fn message_of(received: &Received, queue: Option<&Queue>) -> Message {
     let content = received.content();
     let delivery = &received.delivery;
-    let short = |name| ShortStr::try_from(delivery.payload.slice_ref(name)).unwrap_or_default();
-    // A stream may be read again on purpose.
+    let short_str = |name| ShortStr::try_from(delivery.payload.slice_ref(name)).unwrap_or_default();
+    // A stream may be read again on purpose, so its messages get no origin to deduplicate them by.
     let queue = queue.filter(|queue| queue.kind != Kind::Stream);
     Message {
         tag: received.delivery_tag,
-        exchange: short(content.exchange),
-        routing_key: short(content.routing_key),
+        exchange: short_str(content.exchange),
+        routing_key: short_str(content.routing_key),
         queue: None,
         note: None,
         properties: match content.properties() {

@@ -114,8 +114,9 @@ impl Cursor {
         }
     }
 
-    /// A new shovel first waits for a delivery. Otherwise the end of the stream, where it may have
-    /// to start, would move on during the check.
+    /// Whether the stream's first message has to be checked now. A new shovel first waits for a
+    /// delivery. Otherwise the end of the stream, where it may have to start, would move on during
+    /// the check.
     fn must_check_first(&self) -> bool {
         let has_read_before = self.next.is_some() || self.first.is_some();
         self.is_first_unchecked && has_read_before
@@ -175,6 +176,8 @@ impl Cursor {
         })))
     }
 
+    /// Compares the stream's first message with the remembered one, and rewinds if it shows that
+    /// the stream is a new one.
     fn check_first(&mut self, found: Landmark) {
         // Other offsets prove nothing: the retention moves the first one, and each of RabbitMQ's
         // replicas has its own.
@@ -191,6 +194,7 @@ impl Cursor {
         self.phase = Phase::Misplaced;
     }
 
+    /// Goes back to offset 0, which needs a new consumer.
     fn rewind(&mut self) {
         self.has_rewound = true;
         self.unfinished.clear();

@@ -4,10 +4,15 @@
 //! A refused message waits in the *lane* of the queue that has refused it, and is sent again to
 //! that queue alone. Later messages for that queue join the lane, and go to their other queues at
 //! once.
+//!
+//! A *flight* is one publish of a message, until the destination has confirmed or refused it. A
+//! message is *done* when it has no flight and waits in no lane.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 
 use warren_machines::metadata::View;
+use warren_proto::GroupId;
 use warren_session::internal::Queues;
 use warren_session::session::NackCause;
 
@@ -27,158 +32,211 @@ const PAUSE_MS_MAX: u64 = 30_000;
 const LAG_POLL_MS: u64 = 50;
 
 /// A local queue's group id, or `None` for the whole destination.
-type LaneId = Option<u64>;
+type LaneId = Option<GroupId>;
 
+/// Holds the messages that a pump has taken until they are done.
 #[derive(Default)]
 pub(super) struct Sender {
-    waiting: VecDeque<Held>,
+    /// The messages that wait for their first publish, oldest first.
+    waiting: VecDeque<HeldMessage>,
     waiting_bytes: usize,
-    /// By delivery tag.
-    started: BTreeMap<u64, Held>,
+    /// The messages that were published and are not done, by delivery tag.
+    started: BTreeMap<u64, HeldMessage>,
     started_bytes: usize,
     /// The unanswered publishes, by sequence number.
     flights: BTreeMap<u64, Flight>,
-    published: u64,
+    /// The sequence number of the latest publish.
+    last_sequence: u64,
     lanes: BTreeMap<LaneId, Lane>,
     /// The delivery tags of the messages that are done. The pump takes them.
     pub(super) done: Vec<u64>,
+    /// The number of messages that the destination's exchange has dropped. The pump resets it.
     pub(super) unroutable: u64,
+    /// Set when a message for a queue was returned. The pump clears it.
     pub(super) is_queue_missing: bool,
-    lags: bool,
+    /// Whether the first waiting message needs metadata that this node does not have yet.
+    awaits_metadata: bool,
 }
 
-struct Held {
+/// The limits up to which [`Sender::send`] publishes.
+#[derive(Clone, Copy)]
+pub(super) struct Limits {
+    /// For the unanswered publishes.
+    pub(super) flights_max: u64,
+    /// For the messages that were published and are not done.
+    pub(super) started_max: u64,
+}
+
+struct HeldMessage {
     message: Message,
+    /// The memory that it counts for.
     bytes: usize,
     taken_ms: u64,
     /// The log index of the metadata that its routing needs: a binding may have been made just
     /// before it was published.
-    required: u64,
-    /// The number of its flights and of the lanes that it waits in.
-    open: u32,
+    required_index: u64,
+    /// The number of its flights and of the lanes that it waits in. At 0 the message is done.
+    references: u32,
 }
 
+/// A publish that the destination has not answered.
 struct Flight {
+    /// The delivery tag of its message.
     tag: u64,
     /// Set if this is not the first attempt.
-    lane: Option<LaneId>,
+    retried_from: Option<LaneId>,
+    /// Whether a queue has not taken the message.
     is_missed: bool,
 }
 
+/// The destination's answer to a publish.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PublishAnswer {
+    Confirmed,
+    Refused,
+}
+
+/// The messages that wait to be sent again to one local queue, or to the whole destination.
 #[derive(Default)]
 struct Lane {
+    /// The delivery tags of the waiting messages.
     tags: BTreeSet<u64>,
+    /// The number of unanswered publishes from this lane.
     flights: usize,
     /// The limit for `flights`: one after a refusal, and one more for each confirm.
     window: usize,
+    /// The length of the latest pause; 0 after a confirm.
     pause_ms: u64,
+    /// When the pause ends.
     due_ms: u64,
 }
 
 impl Sender {
+    /// Queues a message for its first publish.
     pub(super) fn push(&mut self, message: Message, destination: &impl Port, now_ms: u64) {
-        let bytes = size_of::<Held>() + message.len();
-        let required = destination.view().map_or(0, View::required);
+        let bytes = size_of::<HeldMessage>() + message.len();
+        let required_index = destination.view().map_or(0, View::required);
         self.waiting_bytes += bytes;
-        self.waiting.push_back(Held {
+        self.waiting.push_back(HeldMessage {
             message,
             bytes,
             taken_ms: now_ms,
-            required,
-            open: 1,
+            required_index,
+            references: 1,
         });
     }
 
-    /// Publishes what is due, up to these numbers of unanswered publishes and of started messages.
+    /// Publishes what is due: first the refused messages, and then new ones.
     pub(super) fn send(
         &mut self,
         destination: &mut impl Port,
-        (flights_max, started_max): (u64, u64),
+        limits: Limits,
+        now_ms: u64,
+    ) -> Result<()> {
+        self.send_retries(destination, limits, now_ms)?;
+        self.send_waiting(destination, limits)
+    }
+
+    /// Publishes messages from each lane whose pause has ended, as far as its window allows.
+    fn send_retries(
+        &mut self,
+        destination: &mut impl Port,
+        limits: Limits,
         now_ms: u64,
     ) -> Result<()> {
         for (id, lane) in &mut self.lanes {
             while lane.due_ms <= now_ms
                 && lane.flights < lane.window
-                && (self.flights.len() as u64) < flights_max
-                && let Some(Held { message, .. }) =
-                    lane.tags.first().and_then(|tag| self.started.get_mut(tag))
-                && destination.has_room(message)
+                && (self.flights.len() as u64) < limits.flights_max
             {
-                destination.publish(message, id.map_or(Queues::All, Queues::Only))?;
+                let Some(held) = lane.tags.first().and_then(|tag| self.started.get_mut(tag)) else {
+                    break;
+                };
+                if !destination.has_room(&held.message) {
+                    break;
+                }
+
+                destination.publish(&mut held.message, id.map_or(Queues::All, Queues::Only))?;
                 lane.tags.pop_first();
                 lane.flights += 1;
-                self.published += 1;
-                self.flights.insert(
-                    self.published,
-                    Flight {
-                        tag: message.tag,
-                        lane: Some(*id),
-                        is_missed: false,
-                    },
-                );
+                let flight = Flight {
+                    tag: held.message.tag,
+                    retried_from: Some(*id),
+                    is_missed: false,
+                };
+                self.last_sequence += 1;
+                self.flights.insert(self.last_sequence, flight);
             }
         }
-        let reached = destination.view().map_or(0, View::reached);
-        while (self.flights.len() as u64) < flights_max
-            && (self.started.len() as u64) < started_max
+        Ok(())
+    }
+
+    /// Publishes waiting messages for the first time, in their order.
+    fn send_waiting(&mut self, destination: &mut impl Port, limits: Limits) -> Result<()> {
+        let reached_index = destination.view().map_or(0, View::reached);
+        while (self.flights.len() as u64) < limits.flights_max
+            && (self.started.len() as u64) < limits.started_max
             && !self.is_full()
-            && let Some(mut held) = self.waiting.pop_front_if(|next| {
-                let would_overtake = next.message.queue.is_some() && !self.lanes.is_empty();
-                !would_overtake && next.required <= reached && destination.has_room(&next.message)
-            })
         {
-            let full: Vec<u64> = self.lanes.keys().flatten().copied().collect();
-            let result = destination.publish(
-                &mut held.message,
-                if full.is_empty() {
-                    Queues::All
-                } else {
-                    Queues::Except(full)
-                },
-            );
-            if result.is_err() {
+            let may_publish = |next: &mut HeldMessage| {
+                let would_overtake = next.message.queue.is_some() && !self.lanes.is_empty();
+                let has_metadata = next.required_index <= reached_index;
+                !would_overtake && has_metadata && destination.has_room(&next.message)
+            };
+            let Some(mut held) = self.waiting.pop_front_if(may_publish) else {
+                break;
+            };
+            if let Err(error) = destination.publish(&mut held.message, self.queues_without_lane()) {
                 self.waiting.push_front(held);
-                return result;
+                return Err(error);
             }
+
             self.waiting_bytes -= held.bytes;
             self.started_bytes += held.bytes;
-            self.published += 1;
-            self.flights.insert(
-                self.published,
-                Flight {
-                    tag: held.message.tag,
-                    lane: None,
-                    is_missed: false,
-                },
-            );
-            self.started.insert(held.message.tag, held);
+            let tag = held.message.tag;
+            let flight = Flight {
+                tag,
+                retried_from: None,
+                is_missed: false,
+            };
+            self.last_sequence += 1;
+            self.flights.insert(self.last_sequence, flight);
+            self.started.insert(tag, held);
         }
-        self.lags = self
+
+        self.awaits_metadata = self
             .waiting
             .front()
-            .is_some_and(|next| next.required > reached);
+            .is_some_and(|next| next.required_index > reached_index);
         Ok(())
+    }
+
+    /// The queues that a new message may go to without overtaking a refused one.
+    fn queues_without_lane(&self) -> Queues {
+        let with_lane: Vec<GroupId> = self.lanes.keys().flatten().copied().collect();
+        if with_lane.is_empty() {
+            Queues::All
+        } else {
+            Queues::Except(with_lane)
+        }
     }
 
     /// Handles the destination's events.
     pub(super) fn receive(&mut self, destination: &mut impl Port, now_ms: u64) {
         while let Some(event) = destination.next_event() {
             match event {
-                Event::Confirmed(number, multiple) => self.land(number, multiple, false, now_ms),
-                Event::Refused(number, multiple) => self.land(number, multiple, true, now_ms),
-                // A return does not say which message it is about, so no confirm can be trusted.
-                Event::Returned
-                    if self
-                        .started
-                        .values()
-                        .next()
-                        .is_some_and(|first| first.message.queue.is_some()) =>
-                {
-                    self.land(u64::MAX, true, true, now_ms);
-                    self.is_queue_missing = true;
+                Event::Confirmed(last, multiple) => {
+                    let sequences = covered_sequences(last, multiple);
+                    self.end_flights(sequences, PublishAnswer::Confirmed, now_ms);
                 }
-                Event::Returned => self.unroutable += 1,
-                Event::Missed(number, cause) => self.miss(number, Some(cause), now_ms),
+                Event::Refused(last, multiple) => {
+                    let sequences = covered_sequences(last, multiple);
+                    self.end_flights(sequences, PublishAnswer::Refused, now_ms);
+                }
+                Event::Returned => self.on_returned(now_ms),
+                Event::Missed(sequence, cause) => {
+                    self.schedule_retry(sequence, Some(cause), now_ms)
+                }
                 Event::Delivered(_) | Event::Oversized(_) | Event::Answered { .. } => {}
             }
         }
@@ -186,134 +244,180 @@ impl Sender {
             .retain(|_, lane| lane.flights > 0 || !lane.tags.is_empty());
     }
 
-    /// Puts the message of a flight into a lane.
-    fn miss(&mut self, number: u64, cause: Option<NackCause>, now_ms: u64) {
-        let Some(flight) = self.flights.get_mut(&number) else {
+    /// Handles a message that no queue has taken. An exchange may drop messages, but a message for
+    /// a queue has to be sent again.
+    fn on_returned(&mut self, now_ms: u64) {
+        let oldest = self.started.values().next();
+        let is_for_queue = oldest.is_some_and(|held| held.message.queue.is_some());
+        if is_for_queue {
+            // A return does not say which message it is about, so no confirm can be trusted.
+            self.end_flights(0..=u64::MAX, PublishAnswer::Refused, now_ms);
+            self.is_queue_missing = true;
+        } else {
+            self.unroutable += 1;
+        }
+    }
+
+    /// Puts the message of the publish `sequence` into a lane, from which it is sent again after a
+    /// pause. Only a local destination tells the `cause`.
+    fn schedule_retry(&mut self, sequence: u64, cause: Option<NackCause>, now_ms: u64) {
+        let Some(flight) = self.flights.get_mut(&sequence) else {
             return;
         };
         let held = self
             .started
             .get_mut(&flight.tag)
             .expect("a flight keeps its message");
-        let to_exchange = held.message.queue.is_none();
-        let is_full = matches!(cause, Some(NackCause::Full(_)));
+        flight.is_missed = true;
+        // Only a full queue has certainly not taken the message.
+        if !matches!(cause, Some(NackCause::Full(_))) {
+            held.message.is_repeat = true;
+        }
+        held.message.note.get_or_insert_default().is_retry = true;
+
+        let is_for_exchange = held.message.queue.is_none();
         let id = match cause {
-            Some(NackCause::Full(group) | NackCause::Unavailable(group)) if to_exchange => {
+            Some(NackCause::Full(group) | NackCause::Unavailable(group)) if is_for_exchange => {
                 Some(group)
             }
-            _ => flight.lane.flatten(),
+            _ => flight.retried_from.flatten(),
         };
-        flight.is_missed = true;
-        held.message.is_repeat |= !is_full;
-        held.message.note.get_or_insert_default().is_retry = true;
         let lane = self.lanes.entry(id).or_default();
-        held.open += u32::from(lane.tags.insert(flight.tag));
-        if lane.window == 0 || (flight.lane.is_some() && lane.due_ms <= now_ms) {
-            let pause_ms_max = if to_exchange && id.is_none() {
+        let has_joined_lane = lane.tags.insert(flight.tag);
+        if has_joined_lane {
+            held.references += 1;
+        }
+
+        let is_new_lane = lane.window == 0;
+        let has_retry_failed = flight.retried_from.is_some() && lane.due_ms <= now_ms;
+        if is_new_lane || has_retry_failed {
+            let pause_ms_max = if is_for_exchange && id.is_none() {
                 PAUSE_MS_MAX
             } else {
                 PAUSE_MS
             };
             lane.pause_ms = (2 * lane.pause_ms).clamp(PAUSE_MS, pause_ms_max);
-            (lane.window, lane.due_ms) = (1, now_ms + lane.pause_ms);
+            lane.window = 1;
+            lane.due_ms = now_ms + lane.pause_ms;
         }
     }
 
-    /// Ends the flights that a confirm or a refusal covers.
-    fn land(&mut self, last: u64, multiple: bool, is_refused: bool, now_ms: u64) {
-        while let Some((&number, _)) = self
-            .flights
-            .range(if multiple { 0 } else { last }..=last)
-            .next()
-        {
-            if is_refused {
-                self.miss(number, None, now_ms);
+    /// Ends the flights with these sequence numbers, which the destination has answered.
+    fn end_flights(&mut self, sequences: RangeInclusive<u64>, answer: PublishAnswer, now_ms: u64) {
+        while let Some((&sequence, _)) = self.flights.range(sequences.clone()).next() {
+            if answer == PublishAnswer::Refused {
+                self.schedule_retry(sequence, None, now_ms);
             }
-            let flight = self.flights.remove(&number).expect("it was just found");
-            if let Some(lane) = flight.lane.and_then(|id| self.lanes.get_mut(&id)) {
+            let flight = self.flights.remove(&sequence).expect("it was just found");
+            if let Some(lane) = flight.retried_from.and_then(|id| self.lanes.get_mut(&id)) {
                 lane.flights -= 1;
                 if !flight.is_missed {
                     lane.window += 1;
                     lane.pause_ms = 0;
                 }
             }
-            self.close_one(flight.tag);
+            self.release_reference(flight.tag);
         }
     }
 
-    fn close_one(&mut self, tag: u64) {
+    /// Counts that a flight of the message `tag` has ended. With its last reference, it is done.
+    fn release_reference(&mut self, tag: u64) {
         let held = self
             .started
             .get_mut(&tag)
             .expect("flights and lanes keep their messages");
-        held.open -= 1;
-        if held.open == 0 {
+        assert!(
+            held.references > 0,
+            "a message without references is removed"
+        );
+        held.references -= 1;
+        if held.references == 0 {
             self.started_bytes -= held.bytes;
             self.started.remove(&tag);
             self.done.push(tag);
         }
     }
 
-    /// Forgets all messages, and returns the last one's tag. There must be no flights.
+    /// Forgets all messages, and returns the last one's delivery tag.
+    ///
+    /// # Panics
+    /// If a publish is unanswered.
     pub(super) fn clear(&mut self) -> Option<u64> {
-        let last = self.held().next_back()?.message.tag;
+        assert!(!self.has_flights(), "a message in flight is not given back");
+        let last_tag = self.messages().next_back()?.message.tag;
         *self = Self {
-            published: self.published,
+            last_sequence: self.last_sequence,
             unroutable: self.unroutable,
             ..Self::default()
         };
-        Some(last)
+        Some(last_tag)
     }
 
-    fn held(&self) -> impl DoubleEndedIterator<Item = &Held> {
+    /// The messages that are not done, oldest first.
+    fn messages(&self) -> impl DoubleEndedIterator<Item = &HeldMessage> {
         self.started.values().chain(&self.waiting)
     }
 
-    /// The oldest message that is not done, and when it was taken.
-    pub(super) fn oldest(&self) -> Option<(&Message, u64)> {
-        self.held()
-            .next()
-            .map(|held| (&held.message, held.taken_ms))
+    /// The delivery tag of the oldest message that is not done.
+    pub(super) fn oldest_tag(&self) -> Option<u64> {
+        self.messages().next().map(|held| held.message.tag)
     }
 
+    /// When the oldest message that is not done was taken from the source.
+    pub(super) fn oldest_taken_ms(&self) -> Option<u64> {
+        self.messages().next().map(|held| held.taken_ms)
+    }
+
+    /// The number of messages that are not done.
     pub(super) fn len(&self) -> usize {
         self.started.len() + self.waiting.len()
     }
 
+    /// Whether another message may be pushed.
     pub(super) fn has_room(&self) -> bool {
         self.waiting_bytes < WAITING_BYTES_MAX
     }
 
+    /// Whether the started messages take so much memory that no further one may start.
     fn is_full(&self) -> bool {
         self.started_bytes >= STARTED_BYTES_MAX
     }
 
+    /// Whether any publish is unanswered.
     pub(super) fn has_flights(&self) -> bool {
         !self.flights.is_empty()
     }
 
+    /// Whether any message that the destination has refused is still being retried.
     pub(super) fn is_refused(&self) -> bool {
         !self.lanes.is_empty()
     }
 
-    /// Whether more than `count` messages after the tag `after` wait for one local queue, and
-    /// others could pass them.
-    pub(super) fn is_crowded(&self, after: u64, count: usize) -> bool {
-        let parked = self
-            .lanes
-            .range(Some(0)..)
-            .flat_map(|(_, lane)| lane.tags.range(after + 1..));
-        self.waiting.is_empty() && !self.is_full() && parked.take(count + 1).count() > count
+    /// Whether more than `count` messages with tags above `after_tag` wait in the lanes of local
+    /// queues, while further messages could pass them.
+    pub(super) fn is_crowded(&self, after_tag: u64, count: usize) -> bool {
+        if !self.waiting.is_empty() || self.is_full() {
+            return false;
+        }
+        let queue_lanes = self.lanes.range(Some(0)..);
+        let mut parked_tags = queue_lanes.flat_map(|(_, lane)| lane.tags.range(after_tag + 1..));
+        parked_tags.nth(count).is_some()
     }
 
+    /// When a lane's pause ends next, or the metadata are to be checked again.
     pub(super) fn next_wake_ms(&self, now_ms: u64) -> Option<u64> {
-        let pauses = self
+        let pause_ends = self
             .lanes
             .values()
             .map(|lane| lane.due_ms)
             .filter(|due_ms| *due_ms > now_ms);
-        pauses
-            .chain(self.lags.then_some(now_ms + LAG_POLL_MS))
-            .min()
+        let metadata_check = self.awaits_metadata.then_some(now_ms + LAG_POLL_MS);
+        pause_ends.chain(metadata_check).min()
     }
+}
+
+/// The sequence numbers that a confirm or a refusal of `last` covers.
+fn covered_sequences(last: u64, multiple: bool) -> RangeInclusive<u64> {
+    let first = if multiple { 0 } else { last };
+    first..=last
 }

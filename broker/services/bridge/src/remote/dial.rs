@@ -24,11 +24,13 @@ const TENANT_GREETING: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy)]
 pub(crate) struct Tenant<'a> {
     pub(crate) principal: &'a Principal,
+    /// The users who may log in only from this machine.
     pub(crate) loopback_users: &'a [String],
 }
 
 impl Tenant<'_> {
-    /// Checks the login of a URI that leads to this machine.
+    /// Checks that the tenant's bridge may log in as `user` by a URI that leads to this machine. It
+    /// may not as a loopback user other than the tenant.
     pub(crate) fn check_local_login(self, user: &str) -> Result<()> {
         // PLAIN ends the user at a NUL.
         let user = user.split('\0').next().unwrap_or_default();
@@ -43,35 +45,41 @@ impl Tenant<'_> {
 }
 
 impl Options {
-    async fn in_time(
+    /// Awaits a connection, and fails after the URI's `connection_timeout`.
+    async fn with_timeout(
         &self,
-        dialed: impl Future<Output = Result<Connection>>,
+        connect: impl Future<Output = Result<Connection>>,
     ) -> Result<Connection> {
-        let late = |_| Error::new(format!("no answer within {} ms", self.timeout_ms));
-        timeout(Duration::from_millis(self.timeout_ms), dialed)
-            .await
-            .map_err(late)?
+        match timeout(Duration::from_millis(self.timeout_ms), connect).await {
+            Ok(result) => result,
+            Err(_) => Err(Error::new(format!(
+                "no answer within {} ms",
+                self.timeout_ms
+            ))),
+        }
     }
 }
 
 /// Opens a socket to the URI's host, with TLS if the URI asks for it.
+///
+/// # Errors
+/// If the host cannot be reached, or the TLS handshake fails.
 pub async fn connect(uri: &Uri, tls: &Settings) -> Result<Box<dyn Stream>, String> {
-    let connected = async {
-        secure(
-            uri,
-            tls,
-            TcpStream::connect((uri.host.as_str(), uri.port)).await?,
-        )
+    let socket = TcpStream::connect((uri.host.as_str(), uri.port))
         .await
-    };
-    connected.await.map_err(|error| error.text)
+        .map_err(|error| error.to_string())?;
+    start_stream(uri, tls, socket)
+        .await
+        .map_err(|error| error.text)
 }
 
-async fn secure(uri: &Uri, tls: &Settings, socket: TcpStream) -> Result<Box<dyn Stream>> {
+/// Sets up a connected socket, and makes the TLS handshake if the URI asks for TLS.
+async fn start_stream(uri: &Uri, tls: &Settings, socket: TcpStream) -> Result<Box<dyn Stream>> {
     socket.set_nodelay(true)?;
     if !uri.is_tls {
         return Ok(Box::new(socket));
     }
+
     // The files are read for each connection, so renewed ones count from the next.
     let settings = tls
         .clone()
@@ -84,18 +92,18 @@ async fn secure(uri: &Uri, tls: &Settings, socket: TcpStream) -> Result<Box<dyn 
 
 /// Logs in with these client properties, at an address that an administrator has chosen.
 pub(crate) async fn dial_as(uri: &Uri, tls: &Settings, properties: Table) -> Result<Connection> {
-    let options = Options::of(uri).map_err(Error::new)?;
-    options
-        .in_time(async {
-            Greeted::connect(uri, tls)
-                .await?
-                .log_in(uri, &options, properties)
-                .await
-        })
-        .await
+    let options = Options::from_uri(uri)?;
+    let connect = async {
+        let greeted = Greeted::connect(uri, tls).await?;
+        greeted.log_in(uri, &options, properties).await
+    };
+    options.with_timeout(connect).await
 }
 
 /// Connects and logs in. The peer lists the connection under `name`.
+///
+/// A tenant must not be able to probe the node's network. So it does not learn why no broker
+/// answers, and no failure is reported before [`TENANT_GREETING`] has passed.
 pub(crate) async fn dial(
     uri: &Uri,
     tls: &Settings,
@@ -105,13 +113,14 @@ pub(crate) async fn dial(
     let Some(tenant) = tenant else {
         return dial_as(uri, tls, client_properties(name)).await;
     };
-    let options = Options::of(uri).map_err(Error::new)?;
+    let options = Options::from_uri(uri)?;
     // Only an administrator can have named a file.
     if options.mechanisms.contains(&"EXTERNAL") && uri.option("certfile").is_none() {
         return Err(Error::new(
             "only an administrator's bridge may log in with the node's certificate",
         ));
     }
+
     let deadline = Instant::now() + TENANT_GREETING;
     let connect = async {
         let greeted = timeout_at(deadline, Greeted::connect(uri, tls))
@@ -131,52 +140,55 @@ pub(crate) async fn dial(
             tenant.check_local_login(&uri.user)?;
         }
         options
-            .in_time(greeted.log_in(uri, &options, client_properties(name)))
+            .with_timeout(greeted.log_in(uri, &options, client_properties(name)))
             .await
     };
-    let dialed = connect.await;
-    if dialed.is_err() {
+    let result = connect.await;
+    if result.is_err() {
         sleep_until(deadline).await;
     }
-    dialed
+    result
 }
 
 /// A connection whose peer has sent `connection.start`.
 struct Greeted {
     connection: Connection,
-    /// By the socket's addresses, so that no spelling of the host matters.
+    /// Whether the peer is on this machine. That is judged by the socket's addresses, so that no
+    /// spelling of the host matters.
     is_this_machine: bool,
 }
 
 impl Greeted {
     async fn connect(uri: &Uri, tls: &Settings) -> Result<Self> {
         let socket = TcpStream::connect((uri.host.as_str(), uri.port)).await?;
-        let own = socket.local_addr()?.ip().to_canonical();
-        let peer = socket.peer_addr()?.ip().to_canonical();
-        let socket = Socket::new(secure(uri, tls, socket).await?, uri.address());
+        let local_ip = socket.local_addr()?.ip().to_canonical();
+        let peer_ip = socket.peer_addr()?.ip().to_canonical();
+        let socket = Socket::new(start_stream(uri, tls, socket).await?, uri.address());
         let mut connection = Connection::new(socket, FRAME_MAX, Duration::MAX);
-        connection.greet().await.map_err(Error::of_handshake)?;
+        connection.greet().await.map_err(Error::from_handshake)?;
         Ok(Self {
             connection,
-            is_this_machine: own.is_loopback() || own == peer,
+            is_this_machine: local_ip.is_loopback() || local_ip == peer_ip,
         })
     }
 
+    /// Completes the handshake: logs in, and opens the URI's vhost.
     async fn log_in(self, uri: &Uri, options: &Options, properties: Table) -> Result<Connection> {
         let mut connection = self.connection;
         connection
             .log_in(uri, &options.mechanisms, properties, options.tuning)
             .await
-            .map_err(Error::of_handshake)?;
+            .map_err(Error::from_handshake)?;
         let virtual_host = ShortStr::new(&uri.vhost)?;
         connection
             .call(&Method::ConnectionOpen { virtual_host })
             .await
-            .map_err(Error::of_handshake)?;
+            .map_err(Error::from_handshake)?;
         Ok(connection)
     }
 }
 
+/// The client properties of a connection that the peer is to list under `name`.
 pub(crate) fn client_properties(name: &str) -> Table {
     let capabilities = [
         "authentication_failure_close",

@@ -15,64 +15,81 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The most gets that are on their way.
 const WINDOW_MAX: usize = 64;
 
+/// Stands in for a consumer: decides when to send `basic.get`, within a prefetch limit.
 #[derive(Default)]
 pub(super) struct Polling {
     /// The queue and the prefetch limit, between a consume and a cancel.
     consumer: Option<(ShortStr, usize)>,
-    /// The tags of the messages that count against that limit.
-    held: BTreeSet<u64>,
+    /// The tags of the unsettled messages, which count against the prefetch limit.
+    unsettled: BTreeSet<u64>,
+    /// The number of gets that are on their way.
     unanswered: usize,
     /// The messages that were got since the queue was last empty. As many more are asked for at
     /// once.
     streak: usize,
+    /// When the pause after an empty queue ends.
     pub(super) resumes_at: Option<Instant>,
 }
 
 impl Polling {
-    /// Takes note of a command. Returns whether that is all, so that the broker must not get it.
-    pub(super) fn obey(&mut self, command: &Command) -> bool {
-        match *command {
-            Command::Consume(ref consumer) => {
+    /// Follows a pump's command as the broker would for a real consumer.
+    pub(super) fn on_command(&mut self, command: &Command) {
+        match command {
+            Command::Consume(consumer) => {
                 let prefetch = if consumer.prefetch == 0 {
                     usize::MAX
                 } else {
                     consumer.prefetch.into()
                 };
                 self.consumer = Some((consumer.queue.clone(), prefetch));
-                self.held = BTreeSet::new();
+                self.unsettled.clear();
             }
             Command::Cancel(_) => self.consumer = None,
-            Command::Ack(tag, false) => _ = self.held.remove(&tag),
+            Command::Ack(tag, false) => {
+                self.unsettled.remove(tag);
+            }
             Command::Ack(tag, true) | Command::GiveBack(tag) => {
-                self.held = self.held.split_off(&(tag + 1))
+                self.unsettled = self.unsettled.split_off(&(tag + 1));
             }
             Command::Count(_) => {}
         }
-        matches!(command, Command::Consume(_) | Command::Cancel(_))
     }
 
+    /// Whether the pump has started its consumer, and has not cancelled it.
     pub(super) fn is_active(&self) -> bool {
         self.consumer.is_some()
     }
 
-    /// A get is answered with the message that has this tag, or with none.
-    pub(super) fn on_answer(&mut self, tag: Option<u64>) {
+    /// Records that a get was answered with the message that has this delivery tag.
+    pub(super) fn on_message(&mut self, tag: u64) {
         self.unanswered = self.unanswered.saturating_sub(1);
-        self.held.extend(tag);
-        (self.streak, self.resumes_at) = tag.map_or_else(
-            || (0, Some(Instant::now() + PAUSE)),
-            |_| (self.streak + 1, None),
-        );
+        self.unsettled.insert(tag);
+        self.streak += 1;
+        self.resumes_at = None;
+    }
+
+    /// Records that a get has found the queue empty, and begins a pause.
+    pub(super) fn on_empty(&mut self) {
+        self.unanswered = self.unanswered.saturating_sub(1);
+        self.streak = 0;
+        self.resumes_at = Some(Instant::now() + PAUSE);
     }
 
     /// Sends the gets that are due.
-    pub(super) fn ask(&mut self, connection: &mut Connection) {
-        self.resumes_at.take_if(|at| *at <= Instant::now());
-        while let Some((queue, prefetch)) =
-            self.consumer.as_ref().filter(|_| self.resumes_at.is_none())
-            && self.unanswered < self.streak.clamp(1, WINDOW_MAX)
-            && self.unanswered + self.held.len() < *prefetch
+    pub(super) fn send_gets(&mut self, connection: &mut Connection) {
+        if self
+            .resumes_at
+            .is_some_and(|resumes_at| Instant::now() < resumes_at)
         {
+            return;
+        }
+        self.resumes_at = None;
+        let Some((queue, prefetch)) = &self.consumer else {
+            return;
+        };
+
+        let window = self.streak.clamp(1, WINDOW_MAX);
+        while self.unanswered < window && self.unanswered + self.unsettled.len() < *prefetch {
             connection.send(&Method::BasicGet {
                 queue: queue.clone(),
                 no_ack: false,

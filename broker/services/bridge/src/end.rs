@@ -16,14 +16,13 @@ use warren_session::session::{Answer, Refusal, Request};
 use crate::context::Context;
 use crate::definition::Bridge;
 use crate::owner::{LOOPBACK, acts_as};
-use crate::port::{Command, Error, Event, Local, Message, Port, Result};
+use crate::port::{Command, Error, Event, Local, Message, Port, Result, Role};
 use crate::remote::{Remote, Tenant, dial};
 
 /// An open source or destination of a bridge.
 pub(crate) struct End {
     backend: Backend,
-    /// What errors begin with: the end's role and URI.
-    label: String,
+    role: Role,
     pub(crate) uri: Uri,
     context: Rc<Context>,
 }
@@ -61,24 +60,23 @@ impl<'a> Dial<'a> {
     ///
     /// # Errors
     /// If no URI works: the error of the last one.
-    pub(crate) async fn open(self, role: &str, uris: &[Uri]) -> Result<End> {
+    pub(crate) async fn open(self, role: Role, uris: &[Uri]) -> Result<End> {
         let mut uris: Vec<&Uri> = uris.iter().collect();
         uris.shuffle(&mut rand::rng());
         let mut failure = Error::new("there is no URI");
         for uri in uris {
-            let label = format!("{role} {}", uri.shown);
             match self.open_backend(uri).await {
                 Ok(backend) => {
                     let uri = uri.clone();
                     let context = Rc::clone(self.context);
                     return Ok(End {
                         backend,
-                        label,
+                        role,
                         uri,
                         context,
                     });
                 }
-                Err(error) => failure = error.with_label(&label),
+                Err(error) => failure = error.at_end(role, uri),
             }
         }
         Err(failure)
@@ -195,7 +193,7 @@ impl End {
                 _ => ShortStr::default(),
             }),
         };
-        answer.map_err(|error| error.with_label(&self.label))
+        answer.map_err(|error| error.at_end(self.role, &self.uri))
     }
 
     /// Makes a passive declaration, and returns whether its queue or exchange exists.
@@ -270,7 +268,7 @@ impl End {
                 .map_err(Error::from_refusal),
             Backend::Remote(remote) => remote.close().await,
         };
-        result.map_err(|error| error.with_label(&self.label))
+        result.map_err(|error| error.at_end(self.role, &self.uri))
     }
 }
 
@@ -290,7 +288,7 @@ impl Port for End {
             },
             Backend::Remote(remote) => remote.check(),
         };
-        result.map_err(|error| error.with_label(&self.label))
+        result.map_err(|error| error.at_end(self.role, &self.uri))
     }
 
     fn send(&mut self, command: Command) {
@@ -325,10 +323,11 @@ impl Port for End {
                     let text = format!(
                         "a message's properties have {len} bytes, more than frame_max ({max})"
                     );
-                    return Err(Error::new(text).with_label(&self.label));
+                    return Err(Error::new(text).at_end(self.role, &self.uri));
                 }
                 let published = client.update(|state| local.publish(state, message, queues));
-                published.map_err(|refusal| Error::from_refusal(refusal).with_label(&self.label))
+                published
+                    .map_err(|refusal| Error::from_refusal(refusal).at_end(self.role, &self.uri))
             }
             Backend::Remote(remote) => remote.publish(message),
         }

@@ -26,7 +26,7 @@ use warren_model::exchange::{self, HopFilter, RECEIVED_FROM, Work};
 
 use crate::definition::{DeleteAfter, Link};
 use crate::end::{Dial, End};
-use crate::port::{Consumer, Error, Message, Result, prepend};
+use crate::port::{Consumer, Error, Message, Result, Role, prepend};
 use crate::pump::{Disposition, Plan, SourceKind};
 use crate::run::{Connected, Run};
 use crate::status::Report;
@@ -309,7 +309,7 @@ impl<'a> ExchangeLink<'a> {
     /// Opens one more connection to the upstream that the link consumes from.
     async fn open_upstream(&self) -> Result<End> {
         self.dial
-            .open("upstream", std::slice::from_ref(&self.upstream_uri))
+            .open(Role::Upstream, std::slice::from_ref(&self.upstream_uri))
             .await
     }
 
@@ -454,7 +454,7 @@ impl<'a> ExchangeLink<'a> {
 
 /// Deletes what an exchange link has declared at its upstream.
 pub(crate) async fn clean_up(dial: Dial<'_>, link: &Link) -> Result<()> {
-    let mut upstream = dial.open("upstream", &link.upstream.uris).await?;
+    let mut upstream = dial.open(Role::Upstream, &link.upstream.uris).await?;
     let names = ExchangeLink::new(dial, link, &upstream)?;
     for letter in ['A', 'B'] {
         upstream
@@ -647,8 +647,8 @@ fn plan(link: &Link, queue: &ShortStr, arguments: Table) -> Plan {
 /// Opens a link's ends. Returns the upstream, and then the downstream, which is this cluster.
 async fn open_ends(dial: Dial<'_>, link: &Link) -> Result<(End, End)> {
     let here = Uri::parse("amqp://", dial.vhost).map_err(Error::new)?;
-    let downstream = dial.open("downstream", &[here]).await?;
-    let upstream = dial.open("upstream", &link.upstream.uris).await?;
+    let downstream = dial.open(Role::Downstream, &[here]).await?;
+    let upstream = dial.open(Role::Upstream, &link.upstream.uris).await?;
     Ok((upstream, downstream))
 }
 

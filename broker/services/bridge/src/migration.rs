@@ -39,7 +39,8 @@ pub fn shovel_name(queue: &str) -> String {
     format!("migrate:{}", &queue[..queue.floor_char_boundary(240)])
 }
 
-/// That shovel. It deletes itself once the backlog has moved, unless more messages may come.
+/// The parameter of the shovel that moves what the switch has left in a queue. The shovel deletes
+/// itself once the backlog has moved, unless more messages may come.
 pub fn shovel(
     source: &Source,
     login: Login<'_>,
@@ -47,11 +48,17 @@ pub fn shovel(
     account: &QueueTransfer,
     is_stream: bool,
 ) -> Parameter {
+    let may_get_more = is_stream || account.way.is_collected();
+    let delete_after = if may_get_more {
+        "never"
+    } else {
+        "queue-length"
+    };
     let mut value = json!({
         "src-uri": uris(source, login, vhost),
         "src-queue": queue,
         "src-predeclared": true,
-        "src-delete-after": if is_stream || account.way.is_collected() { "never" } else { "queue-length" },
+        "src-delete-after": delete_after,
         "dest-protocol": "local",
         "dest-uri": format!("amqp:///{}", percent_encode(vhost)),
         "dest-queue": queue,
@@ -64,13 +71,11 @@ pub fn shovel(
         };
         value["src-consumer-args"] = json!({"x-stream-offset": offset});
     }
-    let vhost = vhost.clone();
-    let component = SHOVEL.to_owned();
-    let name = shovel_name(queue);
+
     Parameter {
-        vhost,
-        component,
-        name,
+        vhost: vhost.clone(),
+        component: SHOVEL.to_owned(),
+        name: shovel_name(queue),
         value: value.to_string(),
         ..Parameter::default()
     }
@@ -80,13 +85,14 @@ pub fn shovel(
 fn uris(source: &Source, (user, password): Login<'_>, vhost: &str) -> Vec<String> {
     let [user, password, vhost] = [user, password, vhost].map(percent_encode);
     let with_login = |uri: &String| {
-        let (place, query) = uri.split_once('?').unwrap_or((uri, ""));
-        let place = place.replacen("://", &format!("://{user}:{password}@"), 1);
-        format!("{place}/{vhost}?connection_timeout={CONNECT_MS}&{query}")
+        let (address, query) = uri.split_once('?').unwrap_or((uri, ""));
+        let address = address.replacen("://", &format!("://{user}:{password}@"), 1);
+        format!("{address}/{vhost}?connection_timeout={CONNECT_MS}&{query}")
     };
     source.amqp.iter().map(with_login).collect()
 }
 
+/// The parsed URIs with which a user opens the vhost at the source. Invalid ones are left out.
 fn parsed_uris(source: &Source, login: Login<'_>, vhost: &str) -> Vec<Uri> {
     uris(source, login, vhost)
         .iter()
@@ -95,6 +101,9 @@ fn parsed_uris(source: &Source, login: Login<'_>, vhost: &str) -> Vec<Uri> {
 }
 
 /// Opens the vhost as the source's administrator, on the first of its nodes that answers.
+///
+/// # Errors
+/// If no node lets the administrator in: the reason of the last one, in words for operators.
 pub async fn open(
     source: &Source,
     password: &str,

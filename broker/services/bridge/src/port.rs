@@ -4,6 +4,7 @@ use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use warren_client::Error as ClientError;
 use warren_codec::amqp091::{Fault, ReplyCode, ShortStr, Table, Value};
+use warren_codec::uri::Uri;
 use warren_machines::metadata::View;
 use warren_model::types::properties::{raw_ids, with_replaced};
 use warren_model::types::{Properties, peek_properties, with_headers};
@@ -107,6 +108,15 @@ pub enum Event {
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Which end of a bridge is meant. A federation link's ends have names of their own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    Source,
+    Destination,
+    Upstream,
+    Downstream,
+}
+
 /// Why an end has failed.
 #[derive(Clone, Debug)]
 pub struct Error {
@@ -114,6 +124,8 @@ pub struct Error {
     code: u16,
     /// Whether the broker has cancelled the consumer.
     is_cancelled: bool,
+    /// The end that has failed, if that is known.
+    role: Option<Role>,
     pub text: String,
 }
 
@@ -122,6 +134,7 @@ impl Error {
         Self {
             code: NO_CODE,
             is_cancelled: false,
+            role: None,
             text: text.into(),
         }
     }
@@ -196,6 +209,23 @@ impl Error {
     /// Whether a message of the source will make each further attempt fail too.
     pub(crate) fn is_caused_by_message(&self) -> bool {
         self.code == UNREADABLE || self.is(ReplyCode::ContentTooLarge)
+    }
+
+    /// Whether the error comes from a shovel's source.
+    pub(crate) fn is_from_source(&self) -> bool {
+        self.role == Some(Role::Source)
+    }
+
+    /// Attributes the error to the end with this role and URI, and begins its text with both.
+    pub(crate) fn at_end(mut self, role: Role, uri: &Uri) -> Self {
+        let name = match role {
+            Role::Source => "source",
+            Role::Destination => "destination",
+            Role::Upstream => "upstream",
+            Role::Downstream => "downstream",
+        };
+        self.role = Some(role);
+        self.with_label(&format!("{name} {}", uri.shown))
     }
 
     /// Puts a label in front of the text that says where the error has occurred.

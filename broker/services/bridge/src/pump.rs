@@ -33,7 +33,7 @@ const DELIVERY_COUNT: &str = "x-delivery-count";
 /// A bridge gives up after this many pumps in a row have failed on their first message. That is far
 /// below RabbitMQ's default delivery limit of 20.
 const STRIKES_MAX: u8 = 3;
-/// After so many messages, other bridges get a turn.
+/// After this many messages, other bridges get a turn.
 const TURN_MESSAGES_MAX: usize = 256;
 /// How long a federated queue's pump keeps its consumer, a message or an acknowledgement while
 /// there is no demand.

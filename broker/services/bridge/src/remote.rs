@@ -386,7 +386,7 @@ impl Inbox {
                     self.reply = Some(Err(Error::from_client(error)));
                 }
                 Err(error @ (Cancelled(_) | ChannelClosed(..) | ConnectionClosed(..))) => {
-                    self.fail(error)
+                    self.fail(error);
                 }
                 Err(error) => return Err(error),
             }

@@ -18,7 +18,7 @@ use warren_proto::{GroupId, version};
 use crate::definition::{Address, Bridge, Job, Shovel};
 use crate::end::{Dial, End};
 use crate::leases::number_of;
-use crate::port::{Consumer, Error, Message, Port as _, Result, prepend};
+use crate::port::{Consumer, Error, Message, Port as _, Result, Role, prepend};
 use crate::pump::{Disposition, Plan, STREAM_OFFSET, SourceKind};
 use crate::run::{Connected, Run};
 
@@ -28,8 +28,6 @@ const QUEUE_EXPIRES_MS: i64 = 24 * 3_600_000;
 /// Another broker does not tell when a binding goes with its exchange, so a shovel renews its own
 /// this often.
 const REBIND_PERIOD: Duration = Duration::from_secs(5);
-/// The role with which the source's errors begin.
-const SOURCE: &str = "source";
 
 /// Connects a shovel, and moves its messages until it is stopped, fails or has moved them all.
 pub(crate) async fn attempt(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<()> {
@@ -89,7 +87,7 @@ async fn keep_local_binding(
             .bindings_to(vhost, &destination)
             .any(|binding| *binding.source == *exchange);
         if !is_bound {
-            let mut source = dial.open(SOURCE, &shovel.source.uris).await?;
+            let mut source = dial.open(Role::Source, &shovel.source.uris).await?;
             let routing_key = subscription.routing_key.clone();
             source
                 .call(queue_binding(queue, &exchange, routing_key))
@@ -119,7 +117,7 @@ pub(crate) async fn clean_up<'a>(
         dial.user = successor.user.as_ref();
     }
 
-    let mut source = dial.open(SOURCE, uris).await?;
+    let mut source = dial.open(Role::Source, uris).await?;
     let name = own_queue_name(dial, bridge, shovel, &source);
     let queue = substitute_queue(bridge, &name).unwrap_or(name);
     let (Some(old), Some(new)) = (shovel.subscription(), next_subscription) else {
@@ -148,7 +146,7 @@ pub(crate) async fn clean_up<'a>(
 async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected> {
     // The source comes first, so that the shovel's own queue does not expire while the destination
     // is down.
-    let mut source = dial.open(SOURCE, &shovel.source.uris).await?;
+    let mut source = dial.open(Role::Source, &shovel.source.uris).await?;
     let queue = match &shovel.source.queue {
         Some(queue) => {
             check_known_stream(run, shovel, &mut source, queue).await?;
@@ -366,7 +364,7 @@ fn forget_stream(checkpoint: &mut Checkpoint) {
 fn rewind_if_gone(run: &Run, shovel: &Shovel, error: &Error) {
     let start = run.memory.borrow().checkpoint.stream;
     let is_remote = start.is_some_and(|start| start.group.is_none());
-    if !is_remote || !error.is_queue_gone() || !error.text.starts_with(SOURCE) {
+    if !is_remote || !error.is_queue_gone() || !error.is_from_source() {
         return;
     }
 
@@ -617,7 +615,7 @@ fn edit_message(shovel: &Shovel, trace: &Table, message: &mut Message) -> Result
 
 /// Opens a shovel's destination, and declares its queue if it has one that is missing.
 async fn open_destination(dial: Dial<'_>, address: &Address) -> Result<End> {
-    let mut end = dial.open("destination", &address.uris).await?;
+    let mut end = dial.open(Role::Destination, &address.uris).await?;
     let Some(queue) = &address.queue else {
         return Ok(end);
     };

@@ -3,6 +3,9 @@
 //!
 //! One channel holds them all, so whatever ends it gives all of them back. The
 //! [driver](super::driver) decides what is taken and acknowledged.
+//!
+//! A *spare* is a copy that the copier publishes back to the source, of a message that would exceed
+//! its delivery limit there if it were given back.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -38,60 +41,126 @@ const INPUT_BYTES: usize = 256 << 10;
 /// The header of a spare, with the id of the driver that has made it.
 const SPARE: &str = "x-warren-spare";
 
-/// The handle of the task. Without it, the task gives all messages back.
+/// The handle of the task that copies. If it is dropped, the task gives all messages back.
 pub struct Copier {
     orders_tx: mpsc::UnboundedSender<Order>,
     progress: Rc<RefCell<Holding>>,
     task: actix_rt::task::JoinHandle<()>,
 }
 
+/// What a [`Copier`] tells its task.
 enum Order {
     Take(Take),
-    /// See [`Copier::end`].
+    /// Acknowledge these originals, give back all other messages, and end.
     End(Vec<(String, Copied)>),
 }
 
+/// The task that takes messages from the source, and publishes them here.
 struct Task {
     source: Connection,
     /// `None` if the messages were copied by an earlier driver, and are only taken to be
     /// acknowledged.
     destination: Option<(Client, Local)>,
-    id: i64,
-    /// A consumer's tag is a position in this list.
+    /// The driver's id, which marks this task's spares.
+    driver_id: i64,
+    /// A consumer's tag begins with an index into this list.
     queues: Vec<Queue>,
-    positions: BTreeMap<String, usize>,
+    /// The index of each queue, by its name.
+    indexes: BTreeMap<String, usize>,
     /// The queue of each unanswered get.
     gets: VecDeque<usize>,
     /// The message that waits for room in the destination, with its queue.
     waiting: Option<(usize, Message)>,
     /// The queue of each unconfirmed publish, by its sequence number.
     unconfirmed: BTreeMap<u64, usize>,
+    /// The sequence number of the latest publish.
     published: u64,
-    /// When the present round trip began, or the next one begins.
-    round: Result<Instant, Instant>,
+    round_trip: RoundTrip,
     progress: Rc<RefCell<Holding>>,
 }
 
+/// The state of the periodic question to the source. Its answer shows that all deliveries which the
+/// source had sent before the question have arrived.
+#[derive(Clone, Copy)]
+enum RoundTrip {
+    /// The question was sent at this time, and is not answered yet.
+    Sent(Instant),
+    /// The next question is to be sent at this time.
+    Due(Instant),
+}
+
+/// What the task has taken from one of the source's queues.
 #[derive(Default)]
 struct Queue {
+    /// The latest order for the queue.
     take: Take,
-    /// The delivery tag of each message, and [`Copied::mark`] up to it.
-    held: Vec<(u64, u64)>,
-    /// The positions in `held` of the messages that have spares, and the delivery tags of the
-    /// spares that have arrived.
-    spared: Vec<u64>,
-    spares: Vec<u64>,
+    /// The messages in the order of their arrival, without the spares.
+    held: Vec<Original>,
+    /// The positions in `held` of the messages that have spares.
+    spared_positions: Vec<u64>,
+    /// The delivery tags of the spares that have arrived.
+    spare_tags: Vec<u64>,
     /// How many consumers it has had. A quorum queue counts each as long as it holds a message.
     consumers: u64,
+    /// How many of the held messages the queue here has confirmed.
     confirmed: usize,
     /// The tag of its consumer, and how many more messages that can get.
     consumer: Option<(ShortStr, u16)>,
+    /// When the latest order or message came.
     changed_at: Option<Instant>,
+    /// For how long after `changed_at` the source has certainly sent nothing.
     quiet: Duration,
 }
 
+/// A message that was taken from the source.
+struct Original {
+    tag: u64,
+    /// The [`Copied::mark`] of its queue's messages up to this one.
+    mark: u64,
+}
+
+impl Queue {
+    fn restart_quiet_time(&mut self) {
+        self.changed_at = Some(Instant::now());
+        self.quiet = Duration::ZERO;
+    }
+
+    /// Whether the first held messages are the `copied` ones.
+    fn holds(&self, copied: &Copied) -> bool {
+        let originals = self.held.get(..copied.count as usize).unwrap_or_default();
+        originals
+            .last()
+            .is_some_and(|last| last.mark == copied.mark)
+    }
+}
+
+/// Opens the session of this node through which copies are published, with confirms.
+async fn open_destination(shared: &Arc<Shared>, vhost: &str) -> Result<Client> {
+    let principal = Principal {
+        name: COPIER.into(),
+        ..Principal::broker()
+    };
+    let mut client = Client::open(
+        shared,
+        (principal.into(), Ipv4Addr::LOCALHOST.into()),
+        vhost,
+        None,
+    )
+    .await
+    .map_err(Error::from_refusal)?;
+    client
+        .ask(Request::UseConfirms)
+        .await
+        .map_err(Error::from_refusal)?;
+    Ok(client)
+}
+
 impl Copier {
-    /// Without `shared`, nothing is copied. `id` is the driver's.
+    /// Spawns the task for the driver with this `id`. Without `shared`, the task takes messages but
+    /// copies none.
+    ///
+    /// # Errors
+    /// If the vhost cannot be opened here.
     pub async fn start(
         mut source: Connection,
         shared: Option<&Arc<Shared>>,
@@ -100,26 +169,12 @@ impl Copier {
     ) -> Result<Self, String> {
         let mut destination = None;
         if let Some(shared) = shared {
-            let principal = Principal {
-                name: COPIER.into(),
-                ..Principal::broker()
-            };
-            let open = async {
-                let mut client = Client::open(
-                    shared,
-                    (principal.into(), Ipv4Addr::LOCALHOST.into()),
-                    vhost,
-                    None,
-                )
-                .await?;
-                client.ask(Request::UseConfirms).await.map(|_| client)
-            };
-            destination = Some((
-                open.await
-                    .map_err(|refusal| Error::from_refusal(refusal).text)?,
-                Local::default(),
-            ));
+            let client = open_destination(shared, vhost)
+                .await
+                .map_err(|error| error.text)?;
+            destination = Some((client, Local::default()));
         }
+
         source.kept_bytes_max =
             Some(shared.map_or(u64::MAX, |shared| shared.limits.message_size_max));
         source.socket.set_input_bytes(INPUT_BYTES);
@@ -127,32 +182,30 @@ impl Copier {
         if !source.is_channel_open {
             source.send(&Method::ChannelOpen {});
         }
+
         let (orders_tx, orders_rx) = mpsc::unbounded_channel();
         let progress = Rc::<RefCell<Holding>>::default();
-        let (queues, positions, gets, waiting, unconfirmed, published) = Default::default();
-        let id = id.cast_signed();
-        let round = Err(Instant::now());
-        let shown = Rc::clone(&progress);
         let task = Task {
             source,
             destination,
-            id,
-            queues,
-            positions,
-            gets,
-            waiting,
-            unconfirmed,
-            published,
-            round,
-            progress,
+            driver_id: id.cast_signed(),
+            queues: Vec::new(),
+            indexes: BTreeMap::new(),
+            gets: VecDeque::new(),
+            waiting: None,
+            unconfirmed: BTreeMap::new(),
+            published: 0,
+            round_trip: RoundTrip::Due(Instant::now()),
+            progress: Rc::clone(&progress),
         };
         Ok(Self {
             orders_tx,
-            progress: shown,
+            progress,
             task: actix_rt::spawn(Box::pin(task.run(orders_rx))),
         })
     }
 
+    /// Orders the task to take the messages of a queue.
     pub fn take(&self, take: Take) {
         self.progress
             .borrow_mut()
@@ -161,9 +214,10 @@ impl Copier {
             .or_default()
             .quiet_ms = 0;
         // A task that has ended has reported why.
-        drop(self.orders_tx.send(Order::Take(take)));
+        let _ = self.orders_tx.send(Order::Take(take));
     }
 
+    /// What the task holds, and how much of it is copied.
     pub fn holding(&self) -> Holding {
         self.progress.borrow().clone()
     }
@@ -171,30 +225,34 @@ impl Copier {
     /// Acknowledges the first messages that were taken from these queues, if they are the copied
     /// ones, and gives back all others. Waits for at most this time until the source has done that.
     pub async fn end(self, originals: Vec<(String, Copied)>, within: Duration) {
-        drop(self.orders_tx.send(Order::End(originals)));
-        drop(timeout(within, self.task).await);
+        let _ = self.orders_tx.send(Order::End(originals));
+        let _ = timeout(within, self.task).await;
     }
 }
 
 impl Task {
+    /// Copies until it is told to end or fails. Then settles all messages, and closes the
+    /// connection.
     async fn run(mut self, mut orders_rx: mpsc::UnboundedReceiver<Order>) {
-        let originals = self.serve(&mut orders_rx).await.unwrap_or_else(|error| {
-            self.progress.borrow_mut().failure = Some(error.text);
-            Vec::new()
-        });
+        let originals = match self.serve(&mut orders_rx).await {
+            Ok(originals) => originals,
+            Err(error) => {
+                self.progress.borrow_mut().failure = Some(error.text);
+                Vec::new()
+            }
+        };
+
         if self.source.is_channel_open {
-            for (consumer_tag, _) in self
-                .queues
-                .iter_mut()
-                .filter_map(|queue| queue.consumer.take())
-            {
-                self.source.send(&Method::BasicCancel {
-                    consumer_tag,
-                    no_wait: true,
-                });
+            for queue in &mut self.queues {
+                if let Some((consumer_tag, _)) = queue.consumer.take() {
+                    self.source.send(&Method::BasicCancel {
+                        consumer_tag,
+                        no_wait: true,
+                    });
+                }
             }
             self.acknowledge(originals.into_iter().collect());
-            drop(self.drain().await);
+            let _ = self.drain().await;
             // RabbitMQ 4.3 does not count this as a failed delivery, unlike the end of the channel.
             self.source.send(&Method::BasicNack {
                 delivery_tag: 0,
@@ -203,27 +261,29 @@ impl Task {
             });
         }
         self.source.kept_bytes_max = None;
-        drop(self.source.close("OK").await);
+        let _ = self.source.close("OK").await;
     }
 
     /// Looks at the deliveries that are still on their way, because one of them may need a spare.
     async fn drain(&mut self) -> client::Result<()> {
         self.destination = None;
-        self.queues.iter_mut().for_each(|queue| {
-            (queue.changed_at, queue.quiet) = (Some(Instant::now()), Duration::ZERO)
-        });
-        while self
-            .queues
-            .iter()
-            .any(|queue| queue.take.delivery_limit.is_some() && queue.quiet < 2 * ROUND_PAUSE)
-        {
-            if let Err(next_round) = self.round {
-                sleep_until(next_round).await;
-                self.begin_round();
+        for queue in &mut self.queues {
+            queue.restart_quiet_time();
+        }
+
+        let may_need_spare =
+            |queue: &Queue| queue.take.delivery_limit.is_some() && queue.quiet < 2 * ROUND_PAUSE;
+        while self.queues.iter().any(may_need_spare) {
+            if let RoundTrip::Due(due) = self.round_trip {
+                sleep_until(due).await;
+                self.begin_round_trip();
             }
-            while self.round.is_ok() {
+            while matches!(self.round_trip, RoundTrip::Sent(_)) {
                 match self.source.next_event() {
-                    Ok(Some(event)) => drop(self.on_event(event)),
+                    Ok(Some(event)) => {
+                        // One faulty message must not keep the others from getting their spares.
+                        let _ = self.on_event(event);
+                    }
                     Ok(None) => self.source.socket.turn().await?,
                     Err(client::Error::Delivery(..) | client::Error::Cancelled(_)) => {}
                     Err(error) => return Err(error),
@@ -233,30 +293,31 @@ impl Task {
         Ok(())
     }
 
-    fn begin_round(&mut self) {
-        self.round = Ok(Instant::now());
+    /// Sends a question that has no effect: a passive declaration of an exchange that always
+    /// exists.
+    fn begin_round_trip(&mut self) {
+        self.round_trip = RoundTrip::Sent(Instant::now());
         self.source
             .send(&methods::exchange_declaration(&"amq.direct".into(), None));
     }
 
-    /// Returns the originals that are to be acknowledged.
+    /// Follows orders and copies messages until it is told to end. Returns the originals that are
+    /// to be acknowledged.
     async fn serve(
         &mut self,
         orders_rx: &mut mpsc::UnboundedReceiver<Order>,
     ) -> Result<Vec<(String, Copied)>> {
         loop {
             self.take_confirms()?;
-            while self.publish_waiting()?
-                && let Some(event) = self
-                    .source
-                    .next_event()
-                    .map_err(|error| self.blame(error))?
-            {
-                self.on_event(event)?;
-            }
+            self.take_source_events()?;
+
             let may_read = self.waiting.is_none();
-            let next_round = self.round.err();
-            let turned = async {
+            let round_trip_due = match self.round_trip {
+                RoundTrip::Due(due) => Some(due),
+                RoundTrip::Sent(_) => None,
+            };
+            let pause = sleep_until(round_trip_due.unwrap_or_else(Instant::now));
+            let destination_changed = async {
                 match &self.destination {
                     Some((client, _)) => client.next_turn().await,
                     None => std::future::pending().await,
@@ -270,62 +331,81 @@ impl Task {
                     Some(Order::End(originals)) => return Ok(originals),
                     None => return Ok(Vec::new()),
                 },
-                () = sleep_until(next_round.unwrap_or_else(Instant::now)), if next_round.is_some() => self.begin_round(),
-                () = turned => {}
-                read = poll_fn(|cx| self.source.socket.poll_turn(cx, may_read)) => read.map_err(|error| self.blame(error))?,
+                () = pause, if round_trip_due.is_some() => self.begin_round_trip(),
+                () = destination_changed => {}
+                read = poll_fn(|cx| self.source.socket.poll_turn(cx, may_read)) => {
+                    read.map_err(|error| self.source_error(error))?;
+                }
             }
         }
     }
 
+    /// Handles the source's events, until there are no more or the destination has no room.
+    fn take_source_events(&mut self) -> Result<()> {
+        loop {
+            self.publish_waiting()?;
+            if self.waiting.is_some() {
+                return Ok(());
+            }
+            match self.source.next_event() {
+                Ok(Some(event)) => self.on_event(event)?,
+                Ok(None) => return Ok(()),
+                Err(error) => return Err(self.source_error(error)),
+            }
+        }
+    }
+
+    /// Asks the source for a queue's messages: with gets if it is auto-delete, or else a consumer.
     fn take(&mut self, take: Take) {
-        let at = *self
-            .positions
+        let index = *self
+            .indexes
             .entry(take.queue.clone())
             .or_insert(self.queues.len());
-        self.queues
-            .resize_with(self.queues.len().max(at + 1), Queue::default);
-        let queue = &mut self.queues[at];
-        let name = ShortStr::cut(&take.queue);
+        if index == self.queues.len() {
+            self.queues.push(Queue::default());
+        }
+
         if take.is_auto_delete {
-            for _ in self.gets.iter().filter(|asked| **asked == at).count() as u64
-                ..take.ready.min(PREFETCH.into())
-            {
+            let name = ShortStr::cut(&take.queue);
+            let unanswered = self.gets.iter().filter(|asked| **asked == index).count() as u64;
+            let wanted = take.ready.min(PREFETCH.into());
+            for _ in unanswered..wanted {
                 self.source.send(&Method::BasicGet {
                     queue: name.clone(),
                     no_ack: false,
                 });
-                self.gets.push_back(at);
+                self.gets.push_back(index);
             }
         }
+
+        let queue = &mut self.queues[index];
         queue.take = take;
-        queue.changed_at = Some(Instant::now());
-        queue.quiet = Duration::ZERO;
+        queue.restart_quiet_time();
         if !queue.take.is_auto_delete && queue.consumer.is_none() {
-            self.consume(at);
+            self.consume(index);
         }
-        self.report(at);
+        self.report(index);
     }
 
     /// Starts a consumer. What an earlier one holds stays with the channel.
-    fn consume(&mut self, at: usize) {
-        let queue = &mut self.queues[at];
-        let mut arguments = Table::new();
+    fn consume(&mut self, index: usize) {
+        let queue = &mut self.queues[index];
         queue.consumers += 1;
-        let tag = ShortStr::cut(&format!("{at}-{}", queue.consumers));
+        let tag = ShortStr::cut(&format!("{index}-{}", queue.consumers));
         if let Some((consumer_tag, _)) = queue.consumer.replace((tag.clone(), PREFETCH)) {
             self.source.send(&Method::BasicCancel {
                 consumer_tag,
                 no_wait: true,
             });
         }
+
+        let mut arguments = Table::new();
+        let mut prefetch = PREFETCH;
         if queue.take.is_stream {
             arguments.insert(STREAM_OFFSET, "first");
+            prefetch = STREAM_PREFETCH;
         }
-        self.source.send(&methods::qos(if queue.take.is_stream {
-            STREAM_PREFETCH
-        } else {
-            PREFETCH
-        }));
+        self.source.send(&methods::qos(prefetch));
         self.source.send(&methods::consume(
             ShortStr::cut(&queue.take.queue),
             tag,
@@ -334,108 +414,105 @@ impl Task {
         ));
     }
 
+    /// Acknowledges the `originals` of each queue with their spares, if they are what it holds.
+    ///
     /// One acknowledgement covers all, because a channel that closes drops the last of many for a
-    /// quorum queue. So the other messages are given back first.
+    /// quorum queue. So the other messages with lower tags are given back first.
     fn acknowledge(&mut self, originals: BTreeMap<String, Copied>) {
-        let mut last = 0;
-        let mut others = Vec::<&u64>::new();
-        for Queue {
-            take,
-            held,
-            spared,
-            spares,
-            ..
-        } in self.queues.iter().filter(|queue| !queue.take.is_stream)
-        {
-            let is_held = |copied: &&Copied| {
-                held.get(..copied.count as usize)
-                    .and_then(<[_]>::last)
-                    .is_some_and(|last| last.1 == copied.mark)
+        let mut last_tag = 0;
+        let mut other_tags = Vec::new();
+        for queue in self.queues.iter().filter(|queue| !queue.take.is_stream) {
+            let count = match originals.get(&queue.take.queue) {
+                Some(copied) if queue.holds(copied) => copied.count,
+                Some(_) => {
+                    tracing::warn!(
+                        queue = queue.take.queue,
+                        held = queue.held.len(),
+                        "the source has other messages than the ones that were copied"
+                    );
+                    0
+                }
+                None => 0,
             };
-            let count = originals
-                .get(&take.queue)
-                .filter(is_held)
-                .map_or(0, |copied| copied.count);
-            if originals.contains_key(&take.queue) && count == 0 {
-                tracing::warn!(
-                    queue = take.queue,
-                    held = held.len(),
-                    "the source has other messages than the ones that were copied"
-                );
+
+            let (copied, uncopied) = queue.held.split_at(count as usize);
+            let spare_count = queue
+                .spared_positions
+                .partition_point(|position| *position < count);
+            let (copied_spares, uncopied_spares) = queue
+                .spare_tags
+                .split_at(spare_count.min(queue.spare_tags.len()));
+
+            let copied_tags = copied.iter().map(|original| &original.tag);
+            for &tag in copied_tags.chain(copied_spares) {
+                last_tag = last_tag.max(tag);
             }
-            let held = held.split_at(count as usize);
-            let spares =
-                spares.split_at(spares.len().min(spared.partition_point(|at| *at < count)));
-            last = held
-                .0
-                .iter()
-                .map(|(tag, _)| tag)
-                .chain(spares.0)
-                .fold(last, |last, tag| last.max(*tag));
-            others.extend(held.1.iter().map(|(tag, _)| tag).chain(spares.1));
+            other_tags.extend(uncopied.iter().map(|original| original.tag));
+            other_tags.extend_from_slice(uncopied_spares);
         }
-        for &delivery_tag in others.into_iter().filter(|tag| **tag < last) {
-            self.source.send(&Method::BasicNack {
-                delivery_tag,
-                multiple: false,
-                requeue: true,
-            });
+
+        for delivery_tag in other_tags {
+            if delivery_tag < last_tag {
+                self.source.send(&Method::BasicNack {
+                    delivery_tag,
+                    multiple: false,
+                    requeue: true,
+                });
+            }
         }
-        if last > 0 {
+        if last_tag > 0 {
             self.source.send(&Method::BasicAck {
-                delivery_tag: last,
+                delivery_tag: last_tag,
                 multiple: true,
             });
         }
     }
 
-    /// The queue of a delivery to the consumer with this tag, or of the next get.
+    /// The index of the queue of a delivery to the consumer with this tag, or of the next get.
     fn queue_of(&self, consumer_tag: &str) -> Option<usize> {
-        let at = consumer_tag
-            .split_once('-')
-            .map_or_else(|| self.gets.front().copied(), |(at, _)| at.parse().ok());
-        at.filter(|at| *at < self.queues.len())
+        let index = match consumer_tag.split_once('-') {
+            Some((number, _)) => number.parse().ok()?,
+            None => *self.gets.front()?,
+        };
+        (index < self.queues.len()).then_some(index)
     }
 
-    fn blame(&self, error: client::Error) -> Error {
-        let at = match &error {
+    /// Converts an error of the source's connection, and names its queue if that is known.
+    fn source_error(&self, error: client::Error) -> Error {
+        let index = match &error {
             client::Error::Delivery(tag, _) => self.queue_of(tag),
             client::Error::Cancelled(tag) => self.queue_of(tag),
             _ => None,
         };
-        Error::from_client(error)
-            .with_label(&at.map_or_else(|| "the source".to_owned(), |at| self.place(at)))
+        let label = index.map_or_else(|| "the source".to_owned(), |index| self.label(index));
+        Error::from_client(error).with_label(&label)
     }
 
-    fn place(&self, at: usize) -> String {
-        format!("queue '{}'", self.queues[at].take.queue)
+    /// How errors name the queue with this index.
+    fn label(&self, index: usize) -> String {
+        format!("queue '{}'", self.queues[index].take.queue)
     }
 
     fn on_event(&mut self, event: client::Event) -> Result<()> {
         match event {
             client::Event::Message => {
                 let message = std::mem::take(&mut self.source.message);
-                let at = match &message.method {
+                let index = match &message.method {
                     Some(Method::BasicDeliver { consumer_tag, .. }) => self.queue_of(consumer_tag),
                     _ => self.gets.pop_front(),
                 };
-                let at = at.ok_or_else(|| {
+                let index = index.ok_or_else(|| {
                     Error::new("the source has sent a message that nobody has asked for")
                 })?;
-                self.on_message(at, event_of(message))
-                    .map_err(|error| error.with_label(&self.place(at)))?;
+                self.on_message(index, event_of(message))
+                    .map_err(|error| error.with_label(&self.label(index)))?;
             }
-            client::Event::Reply(reply) => match (*reply, self.round) {
-                (Method::BasicGetEmpty { .. }, _) => _ = self.gets.pop_front(),
-                (Method::ExchangeDeclareOk {}, Ok(began)) => {
-                    self.round = Err(Instant::now() + ROUND_PAUSE);
-                    for at in 0..self.queues.len() {
-                        let queue = &mut self.queues[at];
-                        queue.quiet = queue
-                            .changed_at
-                            .map_or(Duration::ZERO, |at| began.saturating_duration_since(at));
-                        self.report(at);
-                    }
+            client::Event::Reply(reply) => match (*reply, self.round_trip) {
+                (Method::BasicGetEmpty { .. }, _) => {
+                    self.gets.pop_front();
+                }
+                (Method::ExchangeDeclareOk {}, RoundTrip::Sent(sent_at)) => {
+                    self.end_round_trip(sent_at);
                 }
                 _ => {}
             },
@@ -444,7 +521,21 @@ impl Task {
         Ok(())
     }
 
-    fn on_message(&mut self, at: usize, event: Event) -> Result<()> {
+    /// Records that each queue was quiet from its last change until the question was sent.
+    fn end_round_trip(&mut self, sent_at: Instant) {
+        self.round_trip = RoundTrip::Due(Instant::now() + ROUND_PAUSE);
+        for index in 0..self.queues.len() {
+            let queue = &mut self.queues[index];
+            queue.quiet = match queue.changed_at {
+                Some(changed_at) => sent_at.saturating_duration_since(changed_at),
+                None => Duration::ZERO,
+            };
+            self.report(index);
+        }
+    }
+
+    /// Holds a message from a queue and, unless it is one of this task's spares, has it copied.
+    fn on_message(&mut self, index: usize, event: Event) -> Result<()> {
         let mut message = match event {
             Event::Delivered(message) => message,
             Event::Oversized(size) => {
@@ -454,65 +545,82 @@ impl Task {
             }
             _ => return Err(Error::new("the source has returned a message")),
         };
-        let maker = if message.may_have(SPARE) {
+        let spare_maker = if message.may_have(SPARE) {
             message.edit_headers(|headers| headers.remove(SPARE))?
         } else {
             None
         };
-        let queue = &mut self.queues[at];
-        let before = queue.held.last().map_or(0, |(_, mark)| *mark);
-        queue.changed_at = Some(Instant::now());
-        queue.quiet = Duration::ZERO;
-        if maker.and_then(|maker| maker.as_i64()) == Some(self.id) {
-            queue.spares.push(message.tag);
+        let is_own_spare = spare_maker.and_then(|id| id.as_i64()) == Some(self.driver_id);
+
+        let queue = &mut self.queues[index];
+        queue.restart_quiet_time();
+        if is_own_spare {
+            queue.spare_tags.push(message.tag);
         } else if queue.take.is_stream {
-            queue.held.push((
-                message.tag,
-                offset_of(&message)?.map_or(0, |offset| offset + 1),
-            ));
+            let mark = offset_of(&message)?.map_or(0, |offset| offset + 1);
+            queue.held.push(Original {
+                tag: message.tag,
+                mark,
+            });
             self.source.send(&Method::BasicAck {
                 delivery_tag: message.tag,
                 multiple: false,
             });
-            self.waiting = Some((at, message));
+            self.waiting = Some((index, message));
         } else {
-            // An original that was copied before comes again as redelivered. No other may pass for
-            // it.
-            let is_other = self.destination.is_none() && !message.is_repeat;
-            let hash = message.fingerprint()?;
-            queue.held.push((
-                message.tag,
-                before.wrapping_add(hash).wrapping_add(is_other.into()),
-            ));
-            if queue
-                .take
-                .delivery_limit
-                .is_some_and(|limit| delivery_count(&message) >= limit)
-            {
-                queue.spared.push(queue.held.len() as u64 - 1);
-                self.make_spare(at, message.clone())?;
-            }
-            self.waiting = Some((at, message));
+            self.hold_original(index, &message)?;
+            self.waiting = Some((index, message));
         }
-        let Queue { take, consumer, .. } = &mut self.queues[at];
-        if let Some((_, credit)) = consumer.as_mut().filter(|_| !take.is_stream) {
-            *credit = credit.saturating_sub(1);
-            if *credit == 0 {
-                self.consume(at);
-            }
-        }
-        self.report(at);
+
+        self.use_credit(index);
+        self.report(index);
         Ok(())
     }
 
-    /// The source would drop this message if it came back once more. So it gets a copy that is as
-    /// good as new, which is held and acknowledged like the original.
-    fn make_spare(&mut self, at: usize, mut message: Message) -> Result<()> {
-        message.edit_headers(|headers| headers.insert(SPARE, self.id))?;
+    /// Records a message of a queue that is no stream, and makes a spare if it needs one.
+    fn hold_original(&mut self, index: usize, message: &Message) -> Result<()> {
+        let queue = &mut self.queues[index];
+        let previous_mark = queue.held.last().map_or(0, |original| original.mark);
+        let mut mark = previous_mark.wrapping_add(message.fingerprint()?);
+        // An original that was copied before comes again as redelivered. No other may pass for it.
+        if self.destination.is_none() && !message.is_repeat {
+            mark = mark.wrapping_add(1);
+        }
+        queue.held.push(Original {
+            tag: message.tag,
+            mark,
+        });
+
+        let limit = queue.take.delivery_limit;
+        if limit.is_some_and(|limit| delivery_count(message) >= limit) {
+            queue.spared_positions.push(queue.held.len() as u64 - 1);
+            self.make_spare(index, message.clone())?;
+        }
+        Ok(())
+    }
+
+    /// Counts a message against its consumer's prefetch limit. When that is used up, starts another
+    /// consumer.
+    fn use_credit(&mut self, index: usize) {
+        let queue = &mut self.queues[index];
+        if !queue.take.is_stream
+            && let Some((_, credit)) = &mut queue.consumer
+        {
+            *credit = credit.saturating_sub(1);
+            if *credit == 0 {
+                self.consume(index);
+            }
+        }
+    }
+
+    /// Publishes a spare of a message that the source would drop if it came back once more: a copy
+    /// as good as new, which is held and acknowledged like the original.
+    fn make_spare(&mut self, index: usize, mut message: Message) -> Result<()> {
+        message.edit_headers(|headers| headers.insert(SPARE, self.driver_id))?;
         // Only its own user may publish a message with a `user_id`.
         message.replace_properties(&Properties::default().to_bytes(), false)?;
         let exchange = ShortStr::empty();
-        let routing_key = ShortStr::cut(&self.queues[at].take.queue);
+        let routing_key = ShortStr::cut(&self.queues[index].take.queue);
         self.source.send(&Method::BasicPublish {
             exchange,
             routing_key,
@@ -530,66 +638,79 @@ impl Task {
         Ok(())
     }
 
-    /// Returns whether no message waits any more.
-    fn publish_waiting(&mut self) -> Result<bool> {
-        let Some((at, mut message)) = self.waiting.take() else {
-            return Ok(true);
+    /// Publishes the waiting message here. It goes on waiting if the destination has no room.
+    fn publish_waiting(&mut self) -> Result<()> {
+        let Some((index, mut message)) = self.waiting.take() else {
+            return Ok(());
         };
         let Some((client, local)) = &mut self.destination else {
-            self.queues[at].confirmed += 1;
-            self.report(at);
-            return Ok(true);
+            self.queues[index].confirmed += 1;
+            self.report(index);
+            return Ok(());
         };
         if !client
             .has_room(message.len())
             .map_err(Error::from_refusal)?
         {
-            self.waiting = Some((at, message));
-            return Ok(false);
+            self.waiting = Some((index, message));
+            return Ok(());
         }
+
         let keeps_deaths = message.may_have("x-death");
         let note = message.note.get_or_insert_default();
         note.is_migrated = true;
         note.keeps_deaths = keeps_deaths;
-        message.queue = Some(ShortStr::cut(&self.queues[at].take.queue));
+        message.queue = Some(ShortStr::cut(&self.queues[index].take.queue));
         let published = client.update(|state| local.publish(state, &message, Queues::All));
-        published.map_err(|refusal| Error::from_refusal(refusal).with_label(&self.place(at)))?;
+        published.map_err(|refusal| Error::from_refusal(refusal).with_label(&self.label(index)))?;
         self.published += 1;
-        self.unconfirmed.insert(self.published, at);
-        Ok(true)
+        self.unconfirmed.insert(self.published, index);
+        Ok(())
     }
 
+    /// Counts the destination's confirms. Fails if a queue here has not taken a message.
     fn take_confirms(&mut self) -> Result<()> {
         while let Some((client, local)) = &mut self.destination {
             client.check().map_err(Error::from_refusal)?;
-            let (number, why) = match client.take(|state| local.next_event(state)) {
+            match client.take(|state| local.next_event(state)) {
                 None => break,
-                Some(Event::Confirmed(last, multiple)) => {
-                    let confirmed = self
-                        .unconfirmed
-                        .extract_if(if multiple { 0 } else { last }..=last, |_, _| true);
-                    for at in Vec::from_iter(confirmed.map(|(_, at)| at)) {
-                        self.queues[at].confirmed += 1;
-                        self.report(at);
-                    }
-                    continue;
+                Some(Event::Confirmed(last, multiple)) => self.on_confirmed(last, multiple),
+                Some(Event::Missed(sequence, NackCause::Full(_))) => {
+                    let reason = "its messages exceed its length limit here";
+                    return Err(self.publish_error(sequence, reason));
                 }
-                Some(Event::Missed(number, NackCause::Full(_))) => {
-                    (number, "its messages exceed its length limit here")
-                }
-                Some(Event::Missed(number, _) | Event::Refused(number, _)) => {
-                    (number, "it does not take messages here")
+                Some(Event::Missed(sequence, _) | Event::Refused(sequence, _)) => {
+                    return Err(self.publish_error(sequence, "it does not take messages here"));
                 }
                 Some(_) => return Err(Error::new("a queue is missing here")),
-            };
-            let at = self.unconfirmed.get(&number);
-            return Err(Error::new(why)
-                .with_label(&at.map_or_else(|| "a queue".to_owned(), |at| self.place(*at))));
+            }
         }
         Ok(())
     }
 
-    fn report(&self, at: usize) {
+    fn on_confirmed(&mut self, last: u64, multiple: bool) {
+        let first = if multiple { 0 } else { last };
+        let confirmed: Vec<_> = self
+            .unconfirmed
+            .extract_if(first..=last, |_, _| true)
+            .collect();
+        for (_, index) in confirmed {
+            self.queues[index].confirmed += 1;
+            self.report(index);
+        }
+    }
+
+    /// The error for the publish with this sequence number, which names its queue.
+    fn publish_error(&self, sequence: u64, reason: &str) -> Error {
+        let label = match self.unconfirmed.get(&sequence) {
+            Some(&index) => self.label(index),
+            None => "a queue".to_owned(),
+        };
+        Error::new(reason).with_label(&label)
+    }
+
+    /// Shows a queue's progress to the [`Copier`].
+    fn report(&self, index: usize) {
         let Queue {
             take,
             held,
@@ -597,8 +718,10 @@ impl Task {
             consumers,
             quiet,
             ..
-        } = &self.queues[at];
-        let mark = held[..*confirmed].last().map_or(0, |(_, mark)| *mark);
+        } = &self.queues[index];
+        let mark = held[..*confirmed]
+            .last()
+            .map_or(0, |original| original.mark);
         if let Some(copying) = self.progress.borrow_mut().queues.get_mut(&take.queue) {
             *copying = Copying {
                 received: held.len() as u64,

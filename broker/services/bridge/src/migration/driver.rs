@@ -33,11 +33,12 @@ pub struct Survey {
     pub permissions: Vec<SetPermissions>,
     /// The names of the clients' connections to the source.
     pub clients: Vec<String>,
-    /// The names of those that may be this cluster's own. One of them has made this survey.
+    /// The names of the connections to the source that may be this cluster's own. One of them has
+    /// made this survey.
     pub own: Vec<String>,
     /// The source's shovels and federation upstreams.
     pub bridges: Vec<SourceBridge>,
-    /// Whether one of their copies here has not made its first attempt.
+    /// Whether the copy here of one of the source's bridges has not made its first attempt.
     pub has_starting_bridge: bool,
     /// The source's delayed exchanges that may have messages.
     pub delayed: Vec<String>,
@@ -47,6 +48,7 @@ pub struct Survey {
     pub queues: BTreeMap<String, QueueSurvey>,
 }
 
+/// A shovel or a federation upstream at the source, by its parameter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceBridge {
     pub component: String,
@@ -56,10 +58,11 @@ pub struct SourceBridge {
     pub is_replaced: bool,
 }
 
+/// What a survey has found out about one of the source's queues.
 #[derive(Clone, Debug, Default)]
 pub struct QueueSurvey {
-    /// How a copier would take from it, and how many messages it could get now. That is late for a
-    /// stream.
+    /// How a copier would take from the queue, and how many messages it could get now. For a
+    /// stream, that number is late.
     pub take: Take,
     /// All its messages by the source's statistics, which are late, but include unacknowledged and
     /// delayed ones.
@@ -70,10 +73,11 @@ pub struct QueueSurvey {
     pub moved: u64,
 }
 
-/// An order for a copier.
+/// An order for a copier to take the messages of one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Take {
     pub queue: String,
+    /// The number of the queue's ready messages.
     pub ready: u64,
     pub is_stream: bool,
     /// The queue would go with a consumer, so only the `ready` messages are taken, with
@@ -82,18 +86,20 @@ pub struct Take {
     pub delivery_limit: Option<u64>,
 }
 
-/// What a copier has.
+/// The messages that a copier holds, by queue.
 #[derive(Clone, Debug, Default)]
 pub struct Holding {
     pub queues: BTreeMap<String, Copying>,
-    /// Why it has ended, and given everything back.
+    /// Why the copier has ended, and given everything back.
     pub failure: Option<String>,
 }
 
+/// A copier's progress with one queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Copying {
+    /// The number of messages that the source has delivered.
     pub received: u64,
-    /// Those that the queue here has confirmed.
+    /// The received messages that the queue here has confirmed.
     pub confirmed: Copied,
     /// How many of the queue's consumers may be the copier's.
     pub consumers: u64,
@@ -101,9 +107,10 @@ pub struct Copying {
     pub quiet_ms: u64,
 }
 
-/// Steps are performed in their order, until one fails.
+/// What a driver asks its shell to do. Steps are performed in their order, until one fails.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
+    /// Stores this record in the metadata.
     Store(Box<Migration>),
     /// Copies the definitions, and then stores this record.
     Copy(Box<Migration>),
@@ -113,6 +120,7 @@ pub enum Step {
         permissions: Vec<SetPermissions>,
         is_locked: bool,
     },
+    /// Closes the source's connections with these names.
     Close(Vec<String>),
     /// Gives orders to the copier, which starts if there is none and the record is still current.
     /// Only in the stage `Moving` does it copy.
@@ -123,6 +131,7 @@ pub enum Step {
     Clear(Box<Migration>),
     /// Sets the shovels that this record [needs](needs_shovel), and then stores it.
     Follow(Box<Migration>),
+    /// Deletes this bridge at the source.
     Remove(SourceBridge),
 }
 
@@ -131,19 +140,54 @@ pub enum Step {
 pub struct Driver {
     /// Random, and not 0.
     pub id: u64,
-    stage: (Stage, u64, bool),
+    stage: StageKey,
+    /// When the driver first saw the stage.
     entered_ms: u64,
+    /// Whether connections were closed in this stage, since the last failure.
     has_closed: bool,
+    /// Whether the originals were taken again in this stage, since the last failure.
     has_taken: bool,
+    /// Whether any survey or step has failed in this stage.
     has_failed: bool,
     /// Since when nothing has kept the stage from ending.
-    quiet_ms: Option<u64>,
+    quiet_since_ms: Option<u64>,
     /// The record's accounts, with the metrics of the latest survey.
     pub accounts: BTreeMap<String, QueueTransfer>,
     /// What keeps the stage from ending, in words.
     pub obstacles: Vec<String>,
     /// Why the latest survey or step has failed; empty if it has not.
     pub failure: String,
+}
+
+/// Identifies what a driver is working on. When it changes, the driver starts afresh.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct StageKey {
+    stage: Stage,
+    /// When the attempt to switch began.
+    began_ms: u64,
+    is_released: bool,
+}
+
+/// The messages of one queue that were copied here, and must be acknowledged at the source.
+struct Originals<'a> {
+    name: &'a String,
+    moved: Copied,
+    queue: &'a QueueSurvey,
+}
+
+impl Survey {
+    /// The copier's progress with a queue, before the messages were counted and after that.
+    fn copying(&self, queue: &str) -> Option<[Copying; 2]> {
+        let [before, after] = self.holding.as_ref()?;
+        Some([*before.queues.get(queue)?, *after.queues.get(queue)?])
+    }
+}
+
+impl QueueSurvey {
+    /// Whether the queue may have messages that are not ready, such as unacknowledged ones.
+    fn has_hidden_messages(&self) -> bool {
+        self.is_down || (self.total > self.take.ready && !self.take.is_stream)
+    }
 }
 
 /// Whether a shovel has to move messages of this queue after the switch.
@@ -174,15 +218,15 @@ impl Driver {
         is_needed && record.switch.began_ms == began_ms && !record.switch.is_released
     }
 
-    /// Precedes each survey. Returns when [`Driver::on_deadline`] is due, whether or not the survey
-    /// has ended by then.
+    /// Prepares for a survey, and starts afresh if the record is in a new stage. Returns when
+    /// [`Driver::on_deadline`] is due, whether or not the survey has ended by then.
     pub fn begin(&mut self, record: &Migration, now_ms: u64) -> Option<u64> {
-        let stage = (
-            record.stage,
-            record.switch.began_ms,
-            record.switch.is_released,
-        );
         let switch = &record.switch;
+        let stage = StageKey {
+            stage: record.stage,
+            began_ms: switch.began_ms,
+            is_released: switch.is_released,
+        };
         if self.stage != stage {
             *self = Self {
                 stage,
@@ -205,16 +249,19 @@ impl Driver {
         }
     }
 
-    /// The clients have waited long enough.
+    /// The step for when the clients have waited long enough: a committed switch lets them in, and
+    /// any other is undone.
     pub fn on_deadline(&self, record: &Migration, now_ms: u64) -> Step {
         if record.stage == Stage::Opening {
-            return open(record, now_ms);
-        } else if record.stage == Stage::Moving && record.switch.driver != self.id {
+            return open_vhost(record, now_ms);
+        }
+        if record.stage == Stage::Moving && record.switch.driver != self.id {
             return undo(
                 record,
                 "the node that copied has failed, or no longer leads. Switch again in a minute",
             );
         }
+
         let advice = "Allow a longer --max-pause, or let long queues --follow";
         let cause = match (&self.failure[..], &self.obstacles[..]) {
             ("", []) => format!("the source is too slow. {advice}"),
@@ -227,16 +274,17 @@ impl Driver {
         )
     }
 
+    /// Records that a survey or a step has failed, so that the stage's steps are repeated.
     pub fn on_failure(&mut self, reason: String) {
         self.failure = reason;
-        self.quiet_ms = None;
+        self.quiet_since_ms = None;
         self.has_closed = false;
         self.has_taken = false;
         self.has_failed = true;
     }
 
-    /// The source knows no revisions, so it obeys a driver that was frozen, too. Returns what
-    /// undoes a step that does not suit the `record` as it is after the step.
+    /// Returns the step that undoes a [`Step::SetAccess`], if that does not suit the `record` as it
+    /// is afterwards. The source knows no revisions, so it also obeys a driver that was frozen.
     pub fn amend(step: &Step, record: &Migration) -> Option<Step> {
         let Step::SetAccess {
             permissions,
@@ -249,9 +297,13 @@ impl Driver {
             .iter()
             .all(|set| record.switch.permissions.contains_key(set.user.as_str()));
         let must_lock = record.stage.has_moved() || (record.stage.is_locked() && is_saved);
-        set_access(permissions.clone(), must_lock).filter(|_| must_lock != *is_locked)
+        if must_lock == *is_locked {
+            return None;
+        }
+        set_access(permissions.clone(), must_lock)
     }
 
+    /// Decides the next steps, from the migration's record and the latest survey.
     pub fn decide(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> Vec<Step> {
         if matches!(record.stage, Stage::Locking | Stage::Moving)
             && let Some(reason) = reason_to_undo(record, survey)
@@ -263,26 +315,27 @@ impl Driver {
             Stage::Locking => self.lock(record, survey, now_ms),
             Stage::Moving => self.copy(record, survey, now_ms),
             Stage::Unlocking { is_aborted } => self.unlock(record, survey, is_aborted, now_ms),
-            Stage::Opening => {
-                Vec::from_iter((!survey.has_starting_bridge).then(|| open(record, now_ms)))
-            }
+            Stage::Opening if survey.has_starting_bridge => Vec::new(),
+            Stage::Opening => vec![open_vhost(record, now_ms)],
             Stage::Releasing if !record.switch.is_released => self.release(record, survey, now_ms),
             Stage::Releasing => self.hand_over(record, survey, now_ms),
             Stage::Relaying | Stage::Aborted | Stage::Done => Vec::new(),
         }
     }
 
+    /// Locks the clients out of the source, one step for each survey: saves their permissions,
+    /// takes them away, closes their connections, and then begins the stage `Moving`.
     fn lock(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> Vec<Step> {
         let mut next = record.clone();
-        next.switch.permissions.extend(
-            survey
+        for set in &survey.permissions {
+            next.switch
                 .permissions
-                .iter()
-                .map(|set| (set.user.to_string(), set.clone())),
-        );
+                .insert(set.user.to_string(), set.clone());
+        }
         if next != *record {
             return vec![Step::Store(next.into())];
         }
+
         // Relayed clients get their last confirms first. The lock would close their channels with
         // an error.
         let has_clients = !survey.clients.is_empty() || survey.own.len() > 1;
@@ -292,11 +345,14 @@ impl Driver {
         if let Some(lock) = set_access(survey.permissions.clone(), true) {
             return vec![lock];
         }
+
         // Open channels outlive their permissions. A closed connection is listed until its client
         // answers.
-        if has_clients && !std::mem::replace(&mut self.has_closed, true) {
+        if has_clients && !self.has_closed {
+            self.has_closed = true;
             return vec![Step::Close([&survey.clients[..], &survey.own].concat())];
         }
+
         next.stage = Stage::Moving;
         next.switch.driver = self.id;
         next.attempts = record.attempts + 1;
@@ -308,81 +364,106 @@ impl Driver {
     /// the first.
     fn copy(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> Vec<Step> {
         let mut takes = Vec::new();
-        let mut late = Vec::new();
+        let mut obstacles = Vec::new();
         for (name, queue) in &survey.queues {
-            let Take {
-                ready,
-                is_stream,
-                is_auto_delete,
-                ..
-            } = queue.take;
-            let copying = survey
-                .holding
-                .as_ref()
-                .and_then(|both| Some([both[0].queues.get(name)?, both[1].queues.get(name)?]));
-            let way = self
-                .accounts
-                .get(name)
-                .map_or(TransferMode::Copied, |account| account.way);
-            // A client whose connection was closed may not have given its messages back yet.
-            let own = copying.map_or(0, |[_, after]| after.consumers);
-            let is_contested =
-                !way.is_collected() && !way.is_followed() && !is_stream && queue.consumers > own;
-            if is_contested {
-                late.push(format!("queue '{name}' still has a consumer at the source"));
-            }
-            if ready == 0 && !is_stream && copying.is_none() {
-                continue;
-            }
-            let account = self.accounts.entry(name.clone()).or_default();
-            if copying.is_none() {
-                account.found = ready;
-            }
-            if way.is_followed() || is_contested {
-                continue;
-            }
-            if copying.is_none_or(|[before, _]| is_auto_delete && ready > 0 && before.quiet_ms > 0)
-            {
-                takes.push(queue.take.clone());
-            }
-            let [before, after] =
-                copying.map_or_else(Default::default, |both| both.map(|copying| *copying));
-            let count = before.confirmed.count;
-            let is_quiet = after.quiet_ms >= QUIET_MS;
-            let has_all_found = count >= account.found;
-            let is_empty = count == after.received
-                && if is_stream {
-                    is_quiet
-                } else {
-                    ready == 0 && (has_all_found || is_quiet)
-                };
-            account.moved = before.confirmed;
-            if copying.is_none()
-                || !(is_empty || way.is_collected() && has_all_found)
-                || queue.moved < count
-            {
-                late.push(format!(
-                    "queue '{name}' has {} of {} messages here",
-                    count.min(queue.moved),
-                    account.found.max(after.received)
-                ));
-            }
+            self.copy_queue(
+                name,
+                queue,
+                survey.copying(name),
+                &mut takes,
+                &mut obstacles,
+            );
         }
-        let has_all = late.is_empty();
-        late.truncate(NAMES_MAX);
-        self.obstacles = late;
-        if !self.is_quiet(has_all, 1, now_ms) {
-            return Vec::from_iter((!takes.is_empty()).then_some(Step::Take(takes)));
+        let has_all = obstacles.is_empty();
+        obstacles.truncate(NAMES_MAX);
+        self.obstacles = obstacles;
+
+        // Any time greater than 0 requires a second survey.
+        let may_commit = self.track_quiet(has_all, 1, now_ms);
+        if !may_commit {
+            return if takes.is_empty() {
+                Vec::new()
+            } else {
+                vec![Step::Take(takes)]
+            };
         }
+
         let mut next = record.at(Stage::Opening);
         next.switch.queues.clone_from(&self.accounts);
-        vec![if survey.bridges.is_empty() {
-            open(&next, now_ms)
+        if survey.bridges.is_empty() {
+            vec![open_vhost(&next, now_ms)]
         } else {
-            Step::Store(next.into())
-        }]
+            vec![Step::Store(next.into())]
+        }
     }
 
+    /// Updates one queue's account. Appends to `takes` the order that the copier needs for it, and
+    /// to `obstacles` why it keeps the switch from being committed.
+    fn copy_queue(
+        &mut self,
+        name: &str,
+        queue: &QueueSurvey,
+        copying: Option<[Copying; 2]>,
+        takes: &mut Vec<Take>,
+        obstacles: &mut Vec<String>,
+    ) {
+        let Take {
+            ready,
+            is_stream,
+            is_auto_delete,
+            ..
+        } = queue.take;
+        let is_taken = copying.is_some();
+        let [before, after] = copying.unwrap_or_default();
+        let mode = self
+            .accounts
+            .get(name)
+            .map_or(TransferMode::Copied, |account| account.way);
+
+        // A client whose connection was closed may not have given its messages back yet.
+        let must_be_emptied = !mode.is_collected() && !mode.is_followed() && !is_stream;
+        let is_contested = must_be_emptied && queue.consumers > after.consumers;
+        if is_contested {
+            obstacles.push(format!("queue '{name}' still has a consumer at the source"));
+        }
+        if ready == 0 && !is_stream && !is_taken {
+            return;
+        }
+
+        let account = self.accounts.entry(name.to_owned()).or_default();
+        if !is_taken {
+            account.found = ready;
+        }
+        if mode.is_followed() || is_contested {
+            return;
+        }
+
+        let needs_more_gets = is_auto_delete && ready > 0 && before.quiet_ms > 0;
+        if !is_taken || needs_more_gets {
+            takes.push(queue.take.clone());
+        }
+
+        account.moved = before.confirmed;
+        let count = before.confirmed.count;
+        let is_quiet = after.quiet_ms >= QUIET_MS;
+        let has_all_found = count >= account.found;
+        let has_delivered_all = if is_stream {
+            is_quiet
+        } else {
+            ready == 0 && (has_all_found || is_quiet)
+        };
+        let is_empty = has_delivered_all && count == after.received;
+        let has_enough = is_empty || (mode.is_collected() && has_all_found);
+        if !is_taken || !has_enough || queue.moved < count {
+            obstacles.push(format!(
+                "queue '{name}' has {} of {} messages here",
+                count.min(queue.moved),
+                account.found.max(after.received)
+            ));
+        }
+    }
+
+    /// Undoes a switch: puts the permissions back at the source, and deletes what was copied here.
     fn unlock(
         &mut self,
         record: &Migration,
@@ -390,27 +471,36 @@ impl Driver {
         is_aborted: bool,
         now_ms: u64,
     ) -> Vec<Step> {
-        let mut missing = record.switch.permissions.clone();
-        survey
-            .permissions
-            .iter()
-            .for_each(|set| drop(missing.remove(set.user.as_str())));
+        let mut steps = Vec::new();
         // A frozen copier still holds its messages, which clients should get first.
-        let close = !survey.own.is_empty() && !std::mem::replace(&mut self.has_closed, true);
-        let mut steps = Vec::from_iter(close.then(|| Step::Close(survey.own.clone())));
-        steps.extend(set_access(missing.into_values().collect(), false));
+        if !survey.own.is_empty() && !self.has_closed {
+            self.has_closed = true;
+            steps.push(Step::Close(survey.own.clone()));
+        }
+
+        let mut missing = record.switch.permissions.clone();
+        for set in &survey.permissions {
+            missing.remove(set.user.as_str());
+        }
+        if let Some(restore) = set_access(missing.into_values().collect(), false) {
+            steps.push(restore);
+        }
+
         // A request that has timed out may still take a permission away, so they are put back for a
         // while.
-        if self.is_quiet(true, SETTLE_MS, now_ms) {
-            let next = Box::new(record.at(if is_aborted {
+        let has_settled = self.track_quiet(true, SETTLE_MS, now_ms);
+        if has_settled {
+            let stage = if is_aborted {
                 Stage::Aborted
             } else {
                 Stage::Copying
-            }));
-            steps.push(if record.switch.driver == 0 {
-                Step::Store(next)
-            } else {
+            };
+            let next = Box::new(record.at(stage));
+            let may_have_copies = record.switch.driver != 0;
+            steps.push(if may_have_copies {
                 Step::Clear(next)
+            } else {
+                Step::Store(next)
             });
         }
         steps
@@ -419,68 +509,55 @@ impl Driver {
     /// Acknowledges the originals. If their copier has ended, a new one takes them again, and knows
     /// them by their hashes.
     fn release(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> Vec<Step> {
-        let originals = record
-            .switch
-            .queues
-            .iter()
-            .filter(|(_, account)| account.moved.count > 0);
-        let originals = originals
-            .filter_map(|(name, account)| Some((name, account.moved, survey.queues.get(name)?)));
-        let originals = Vec::from_iter(originals.filter(|(.., queue)| !queue.take.is_stream));
+        let originals = originals(record, survey);
         let is_late = now_ms >= self.entered_ms + RELEASE_MS_MAX;
         match &survey.holding {
-            Some(
-                [
-                    _,
-                    Holding {
-                        failure: Some(_), ..
-                    },
-                ],
-            ) if !is_late => return vec![Step::Acknowledge(Vec::new())],
+            _ if is_late => {}
+            Some([_, holding]) if holding.failure.is_some() => {
+                return vec![Step::Acknowledge(Vec::new())];
+            }
             Some([_, holding]) => {
-                let is_awaited = |(name, moved, _): &(&String, Copied, _)| {
-                    holding
-                        .queues
-                        .get(*name)
-                        .is_some_and(|it| it.received < moved.count && it.quiet_ms < LATE_MS)
+                let is_awaited = |originals: &Originals<'_>| {
+                    holding.queues.get(originals.name).is_some_and(|copying| {
+                        copying.received < originals.moved.count && copying.quiet_ms < LATE_MS
+                    })
                 };
-                if originals.iter().any(is_awaited) && !is_late {
+                if originals.iter().any(is_awaited) {
                     return Vec::new();
                 }
             }
             // Each attempt may count as a delivery, also of messages that are no originals.
-            None if originals.is_empty() || is_late || self.has_taken => {}
-            None if !std::mem::replace(&mut self.has_closed, true) => {
+            None if originals.is_empty() || self.has_taken => {}
+            None if !self.has_closed => {
+                self.has_closed = true;
                 return vec![Step::Close(survey.own.clone())];
             }
             None => {
-                let are_back = Vec::from_iter(
-                    originals
-                        .iter()
-                        .filter(|(_, moved, queue)| queue.take.ready >= moved.count),
-                );
-                // The earlier copier may also have acknowledged them.
-                if are_back.len() < originals.len()
-                    && !self.is_quiet(
-                        originals.iter().all(|(.., queue)| !queue.is_down),
-                        LATE_MS,
-                        now_ms,
-                    )
-                {
-                    return Vec::new();
+                let takes: Vec<Take> = originals
+                    .iter()
+                    .filter(|originals| originals.queue.take.ready >= originals.moved.count)
+                    .map(|originals| originals.queue.take.clone())
+                    .collect();
+                // The earlier copier may also have acknowledged those that are not back.
+                if takes.len() < originals.len() {
+                    let are_all_up = originals.iter().all(|originals| !originals.queue.is_down);
+                    let has_waited = self.track_quiet(are_all_up, LATE_MS, now_ms);
+                    if !has_waited {
+                        return Vec::new();
+                    }
                 }
-                let takes = Vec::from_iter(are_back.iter().map(|(.., queue)| queue.take.clone()));
                 if !takes.is_empty() {
                     self.has_taken = true;
                     return vec![Step::Take(takes)];
                 }
             }
         }
+
         let mut next = record.clone();
         next.switch.is_released = true;
         let acknowledged = originals
             .into_iter()
-            .map(|(name, moved, _)| (name.clone(), moved));
+            .map(|originals| (originals.name.clone(), originals.moved));
         vec![
             Step::Acknowledge(acknowledged.collect()),
             Step::Store(next.into()),
@@ -489,87 +566,105 @@ impl Driver {
 
     /// Removes the source's bridges, and leaves to shovels whatever is in its queues after that.
     fn hand_over(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> Vec<Step> {
-        let mut steps = Vec::from_iter(set_access(survey.permissions.clone(), true));
-        steps.extend((!survey.clients.is_empty()).then(|| Step::Close(survey.clients.clone())));
+        let mut steps = Vec::new();
+        if let Some(lock) = set_access(survey.permissions.clone(), true) {
+            steps.push(lock);
+        }
+        if !survey.clients.is_empty() {
+            steps.push(Step::Close(survey.clients.clone()));
+        }
         // A frozen copier would hide the messages that it holds.
-        if survey.own.len() > 1 && !std::mem::replace(&mut self.has_closed, true) {
+        if survey.own.len() > 1 && !self.has_closed {
+            self.has_closed = true;
             steps.push(Step::Close(survey.own.clone()));
         }
-        steps.extend(
-            survey
-                .bridges
-                .iter()
-                .filter(|bridge| bridge.is_replaced)
-                .cloned()
-                .map(Step::Remove),
-        );
-        let bridges = survey.bridges.iter().map(
-            |SourceBridge {
-                 component, name, ..
-             }| {
-                format!(
-                    "{component} '{name}' stays at the source, because its copy does not run here"
-                )
-            },
-        );
-        self.obstacles = bridges.collect();
-        let is_late = now_ms >= self.entered_ms + RELEASE_MS_MAX;
-        let has_hidden = |queue: &QueueSurvey| {
-            queue.is_down || (queue.total > queue.take.ready && !queue.take.is_stream)
-        };
+
+        self.obstacles.clear();
+        for bridge in &survey.bridges {
+            if bridge.is_replaced {
+                steps.push(Step::Remove(bridge.clone()));
+            }
+            self.obstacles.push(format!(
+                "{} '{}' stays at the source, because its copy does not run here",
+                bridge.component, bridge.name
+            ));
+        }
+
         // For some seconds after the source has restarted, a quorum queue says that it is empty.
-        let quiet_ms = if self.has_failed || survey.queues.values().any(has_hidden) {
+        let has_hidden_messages = survey.queues.values().any(QueueSurvey::has_hidden_messages);
+        let wait_ms = if self.has_failed || has_hidden_messages {
             3 * LATE_MS
         } else {
             LATE_MS
         };
-        if self.is_quiet(
-            is_late || (steps.is_empty() && self.obstacles.is_empty()),
-            quiet_ms,
-            now_ms,
-        ) {
-            let mut next = record.at(Stage::Done);
-            next.switch.failure = self.obstacles.join("; ");
-            for (name, queue @ QueueSurvey { take, .. }) in &survey.queues {
-                let mut account = next.switch.queues.remove(name).unwrap_or_default();
-                account.left = take.ready.saturating_sub(if take.is_stream {
-                    account.moved.count
-                } else {
-                    0
-                });
-                // Nobody can tell when such messages become ready.
-                account.way = match (has_hidden(queue), account.way.is_followed()) {
-                    (false, _) => account.way,
-                    (true, false) => TransferMode::Collected,
-                    (true, true) => TransferMode::FollowedAndCollected,
-                };
-                next.switch
-                    .queues
-                    .extend((account != QueueTransfer::default()).then(|| (name.clone(), account)));
-            }
-            steps.push(Step::Follow(next.into()));
+        let is_late = now_ms >= self.entered_ms + RELEASE_MS_MAX;
+        let has_nothing_to_do = steps.is_empty() && self.obstacles.is_empty();
+        let is_done = self.track_quiet(is_late || has_nothing_to_do, wait_ms, now_ms);
+        if is_done {
+            steps.push(Step::Follow(self.final_record(record, survey).into()));
         }
         steps
     }
 
-    /// Whether `holds` has been true in all surveys of the last `for_ms`.
-    fn is_quiet(&mut self, holds: bool, for_ms: u64, now_ms: u64) -> bool {
-        self.quiet_ms = holds.then(|| self.quiet_ms.unwrap_or(now_ms));
-        self.quiet_ms
-            .is_some_and(|since_ms| now_ms >= since_ms + for_ms)
+    /// The record in the stage `Done`, with what each queue has left at the source for a shovel.
+    fn final_record(&self, record: &Migration, survey: &Survey) -> Migration {
+        let mut next = record.at(Stage::Done);
+        next.switch.failure = self.obstacles.join("; ");
+        for (name, queue) in &survey.queues {
+            let mut account = next.switch.queues.remove(name).unwrap_or_default();
+            account.left = if queue.take.is_stream {
+                queue.take.ready.saturating_sub(account.moved.count)
+            } else {
+                queue.take.ready
+            };
+            // Nobody can tell when such messages become ready.
+            if queue.has_hidden_messages() {
+                account.way = if account.way.is_followed() {
+                    TransferMode::FollowedAndCollected
+                } else {
+                    TransferMode::Collected
+                };
+            }
+            if account != QueueTransfer::default() {
+                next.switch.queues.insert(name.clone(), account);
+            }
+        }
+        next
+    }
+
+    /// Records whether this survey is quiet. Returns whether all surveys of the last `for_ms` were.
+    fn track_quiet(&mut self, is_quiet: bool, for_ms: u64, now_ms: u64) -> bool {
+        if !is_quiet {
+            self.quiet_since_ms = None;
+            return false;
+        }
+        let since_ms = *self.quiet_since_ms.get_or_insert(now_ms);
+        now_ms >= since_ms + for_ms
     }
 }
 
+/// The copied messages of each queue that the source still has. Streams keep their messages.
+fn originals<'a>(record: &'a Migration, survey: &'a Survey) -> Vec<Originals<'a>> {
+    let mut originals = Vec::new();
+    for (name, account) in &record.switch.queues {
+        if account.moved.count > 0
+            && let Some(queue) = survey.queues.get(name)
+            && !queue.take.is_stream
+        {
+            originals.push(Originals {
+                name,
+                moved: account.moved,
+                queue,
+            });
+        }
+    }
+    originals
+}
+
+/// Why a switch that is not committed cannot succeed, in words for operators; `None` if it can.
 fn reason_to_undo(record: &Migration, survey: &Survey) -> Option<String> {
-    if let Some(
-        [
-            _,
-            Holding {
-                failure: Some(failure),
-                ..
-            },
-        ],
-    ) = &survey.holding
+    if let Some([_, holding]) = &survey.holding
+        && let Some(failure) = &holding.failure
     {
         return Some(format!(
             "{failure}. Fix that and switch again, or let the queue --follow"
@@ -591,18 +686,21 @@ fn reason_to_undo(record: &Migration, survey: &Survey) -> Option<String> {
     })
 }
 
+/// The step that begins to undo a switch.
 fn undo(record: &Migration, reason: &str) -> Step {
     let mut next = record.at(Stage::Unlocking { is_aborted: false });
     next.switch.failure = format!("the switch was undone: {reason}");
     Step::Store(next.into())
 }
 
-fn open(record: &Migration, now_ms: u64) -> Step {
+/// The step that lets clients into the vhost here, and records how long they have waited.
+fn open_vhost(record: &Migration, now_ms: u64) -> Step {
     let mut next = record.at(Stage::Releasing);
     next.switch.pause_ms = Some(now_ms.saturating_sub(record.switch.began_ms));
     Step::Store(next.into())
 }
 
+/// The step that takes these permissions away or puts them back; `None` if there are none.
 fn set_access(permissions: Vec<SetPermissions>, is_locked: bool) -> Option<Step> {
     (!permissions.is_empty()).then_some(Step::SetAccess {
         permissions,

@@ -1,9 +1,9 @@
 //! Passes frames between a relayed client and the source, and closes both so that as little as
 //! possible is lost or repeated.
 //!
-//! The end that is closed first is heard until it answers. That is the client if it publishes
-//! without confirms, so that all its messages arrive. Otherwise it is the source, once that has
-//! sent the confirms that it owes.
+//! The frames of the end that is closed first are passed on until it answers. That is the client if
+//! it publishes without confirms, so that all its messages arrive. Otherwise it is the source, once
+//! that has sent its outstanding confirms.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use warren_codec::amqp091::{Fault, Method, ReplyCode, put_method};
 /// The longest wait for the confirms, and for each end's answer to its close.
 pub(super) const CLOSE_STEP_MS: u64 = 1_000;
 
-/// The ids of the methods that matter here.
+// The class and method ids of the methods that matter here.
 const CLOSE: (u16, u16) = (10, 50);
 const CLOSE_OK: (u16, u16) = (10, 51);
 const CHANNEL_CLOSE: (u16, u16) = (20, 40);
@@ -27,17 +27,19 @@ const TX_SELECT: (u16, u16) = (90, 10);
 const COMMIT: (u16, u16) = (90, 20);
 const COMMIT_OK: (u16, u16) = (90, 21);
 
+/// One of the two connections of a relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     Client,
     Source,
 }
 
+/// How far the close of a relay has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Phase {
     #[default]
     Open,
-    /// The client's frames are no longer passed on.
+    /// Waiting for the source's confirms. The client's frames are no longer passed on.
     Confirming,
     /// This end was told to close, and its frames are still passed on.
     ClosingFirst(End),
@@ -46,22 +48,45 @@ pub(super) enum Phase {
     Closed,
 }
 
+/// The core of a relay: passes frames on, and follows which publishes are unconfirmed.
 #[derive(Default)]
 pub(super) struct Frames {
     pub(super) phase: Phase,
     /// What is to be written to each [`End`].
     pub(super) output: [BytesMut; 2],
-    /// For each channel with confirms: its publishes, and the greatest number that was confirmed.
-    confirms: BTreeMap<u16, (u64, u64)>,
+    /// The counts of each channel with confirms.
+    confirms: BTreeMap<u16, ConfirmCounts>,
     /// For each channel with transactions: whether a commit waits for its answer.
     commits: BTreeMap<u16, bool>,
-    /// The channel of a publish whose content has not arrived in full, with the missing bytes once
-    /// they are known.
-    unfinished: Option<(u16, u64)>,
+    unfinished: Option<UnfinishedPublish>,
+    /// Whether the client has published with neither confirms nor a transaction.
     publishes_blindly: bool,
     /// One end has closed the connection by itself.
     has_close: bool,
+    /// What the ends are told about why they are closed.
     reason: String,
+}
+
+#[derive(Default)]
+struct ConfirmCounts {
+    /// The number of the channel's publishes.
+    published: u64,
+    /// The greatest sequence number that was confirmed or refused.
+    confirmed: u64,
+}
+
+/// A publish whose content has not arrived in full.
+struct UnfinishedPublish {
+    channel: u16,
+    /// `u64::MAX` until the content header has told the body's size.
+    missing_bytes: u64,
+}
+
+/// Reads an acknowledgement's delivery tag, or a content header's body size. Both follow four other
+/// bytes. 0 if the frame is too short.
+fn tag_or_body_size(frame: &Frame) -> u64 {
+    let bytes = frame.payload.get(4..).and_then(<[u8]>::first_chunk);
+    bytes.map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
 impl End {
@@ -92,8 +117,14 @@ impl Frames {
         }
     }
 
+    /// Passes a frame on to the other end, if the phase allows that.
     fn on_frame(&mut self, from: End, frame: &Frame) {
-        let method = peek_id(&frame.payload).filter(|_| frame.kind == Kind::Method);
+        let method = if frame.kind == Kind::Method {
+            peek_id(&frame.payload)
+        } else {
+            None
+        };
+        let continues_publish = self.unfinished.is_some() && method.is_none();
         match self.phase {
             Phase::ClosingFirst(end) | Phase::ClosingLast(end)
                 if end == from && method == Some(CLOSE_OK) =>
@@ -101,21 +132,20 @@ impl Frames {
                 return self.advance();
             }
             Phase::Open => {}
-            Phase::Confirming
-                if from == End::Source || (self.unfinished.is_some() && method.is_none()) => {}
+            Phase::Confirming if from == End::Source || continues_publish => {}
             Phase::ClosingFirst(end) if end == from => {}
             _ => return,
         }
+
         frame.encode(&mut self.output[from.other() as usize]);
+        self.track(from, frame, method);
+        self.advance_if_confirmed();
+    }
+
+    /// Notes what a frame that was passed on means for confirms and transactions. `method` is the
+    /// id of the frame's method, if it has one.
+    fn track(&mut self, from: End, frame: &Frame, method: Option<(u16, u16)>) {
         let counts = self.confirms.get_mut(&frame.channel);
-        // Both an acknowledgement's tag and a header's body size follow four other bytes.
-        let number = || {
-            frame
-                .payload
-                .get(4..)
-                .and_then(<[u8]>::first_chunk)
-                .map_or(0, |bytes| u64::from_be_bytes(*bytes))
-        };
         match (from, method, counts) {
             (_, Some(CLOSE), _) => self.has_close = true,
             (_, Some(CHANNEL_CLOSE), _) => {
@@ -123,36 +153,48 @@ impl Frames {
                 self.commits.remove(&frame.channel);
             }
             (_, Some(id @ (TX_SELECT | COMMIT | COMMIT_OK)), _) => {
-                _ = self.commits.insert(frame.channel, id == COMMIT)
+                self.commits.insert(frame.channel, id == COMMIT);
             }
-            (End::Client, Some(SELECT), None) => drop(self.confirms.insert(frame.channel, (0, 0))),
-            (End::Client, Some(PUBLISH), None) => {
-                self.publishes_blindly |= !self.commits.contains_key(&frame.channel)
+            (End::Client, Some(SELECT), None) => {
+                self.confirms
+                    .insert(frame.channel, ConfirmCounts::default());
             }
-            (End::Client, Some(PUBLISH), Some((published, _))) => {
-                *published += 1;
-                self.unfinished = Some((frame.channel, u64::MAX));
+            (End::Client, Some(PUBLISH), None) if !self.commits.contains_key(&frame.channel) => {
+                self.publishes_blindly = true;
             }
-            (End::Client, None, _) => {
-                if let Some((channel, missing)) = self
-                    .unfinished
-                    .filter(|(channel, _)| *channel == frame.channel)
-                {
-                    let is_header = frame.kind == Kind::Header;
-                    let missing = if is_header {
-                        number()
-                    } else {
-                        missing.saturating_sub(frame.payload.len() as u64)
-                    };
-                    self.unfinished = (missing > 0).then_some((channel, missing));
-                }
+            (End::Client, Some(PUBLISH), Some(counts)) => {
+                counts.published += 1;
+                self.unfinished = Some(UnfinishedPublish {
+                    channel: frame.channel,
+                    missing_bytes: u64::MAX,
+                });
             }
-            (End::Source, Some(ACK | NACK), Some((_, confirmed))) => {
-                *confirmed = number().max(*confirmed)
+            (End::Client, None, _) => self.track_content(frame),
+            (End::Source, Some(ACK | NACK), Some(counts)) => {
+                counts.confirmed = counts.confirmed.max(tag_or_body_size(frame));
             }
             _ => {}
         }
-        self.advance_if_confirmed();
+    }
+
+    /// Counts a client's content frame towards the unfinished publish, if it is on that channel.
+    fn track_content(&mut self, frame: &Frame) {
+        let Some(publish) = &mut self.unfinished else {
+            return;
+        };
+        if publish.channel != frame.channel {
+            return;
+        }
+        publish.missing_bytes = if frame.kind == Kind::Header {
+            tag_or_body_size(frame)
+        } else {
+            publish
+                .missing_bytes
+                .saturating_sub(frame.payload.len() as u64)
+        };
+        if publish.missing_bytes == 0 {
+            self.unfinished = None;
+        }
     }
 
     /// Begins to close both ends. The client is told the reason.
@@ -164,16 +206,19 @@ impl Frames {
         }
     }
 
+    /// Ends the phase [`Phase::Confirming`] if there is nothing to wait for.
     fn advance_if_confirmed(&mut self) {
-        let is_confirmed = || {
-            self.confirms
-                .values()
-                .all(|(published, confirmed)| published <= confirmed)
-                && self.commits.values().all(|waits| !waits)
-        };
-        if self.phase == Phase::Confirming && (self.publishes_blindly || is_confirmed()) {
+        if self.phase == Phase::Confirming && (self.publishes_blindly || self.is_all_answered()) {
             self.advance();
         }
+    }
+
+    /// Whether the source has answered all publishes with confirms, and all commits.
+    fn is_all_answered(&self) -> bool {
+        self.confirms
+            .values()
+            .all(|counts| counts.published <= counts.confirmed)
+            && self.commits.values().all(|is_waiting| !is_waiting)
     }
 
     /// Takes the next step of the close. Due when a phase other than [`Phase::Open`] has lasted
@@ -181,37 +226,33 @@ impl Frames {
     pub(super) fn advance(&mut self) {
         self.phase = match self.phase {
             Phase::Open => Phase::Open,
-            Phase::Confirming => Phase::ClosingFirst(if self.publishes_blindly {
-                End::Client
-            } else {
-                End::Source
-            }),
+            Phase::Confirming if self.publishes_blindly => Phase::ClosingFirst(End::Client),
+            Phase::Confirming => Phase::ClosingFirst(End::Source),
             Phase::ClosingFirst(end) => Phase::ClosingLast(end.other()),
             Phase::ClosingLast(_) | Phase::Closed => Phase::Closed,
         };
-        if let (Phase::ClosingFirst(end) | Phase::ClosingLast(end), false) =
-            (self.phase, self.has_close)
+        if let Phase::ClosingFirst(end) | Phase::ClosingLast(end) = self.phase
+            && !self.has_close
         {
-            self.send(
-                end,
-                &Fault::new(ReplyCode::ConnectionForced, self.reason.clone()).connection_close(),
-            );
+            let fault = Fault::new(ReplyCode::ConnectionForced, self.reason.clone());
+            self.send(end, &fault.connection_close());
         }
     }
 
-    /// An end has closed its socket, or that has failed.
+    /// Handles that an end has closed its socket, or that the socket has failed.
     pub(super) fn on_lost(&mut self, end: End) {
         match self.phase {
             Phase::ClosingFirst(closing) | Phase::ClosingLast(closing) if closing == end => {
-                self.advance()
+                self.advance();
             }
             Phase::ClosingLast(_) | Phase::Closed => {}
             Phase::Open | Phase::Confirming | Phase::ClosingFirst(_) => {
-                self.phase = Phase::ClosingLast(end.other())
+                self.phase = Phase::ClosingLast(end.other());
             }
         }
     }
 
+    /// Appends a method on channel 0 to an end's output.
     pub(super) fn send(&mut self, to: End, method: &Method) {
         put_method(&mut self.output[to as usize], 0, method);
     }

@@ -7,7 +7,8 @@ use warren_codec::amqp091::{Method, ShortStr};
 
 use crate::port::{Error, Result};
 
-/// So many declarations are sent before their answers are read. Those fit the buffers of a socket.
+/// The number of declarations that are sent before their answers are read. They fit the buffers of
+/// a socket.
 const WINDOW: usize = 128;
 
 /// A connection of the source's administrator. It sends no heartbeats, so the source closes it
@@ -23,6 +24,7 @@ pub enum Counted {
 }
 
 impl Probe {
+    /// The source's name for its cluster; empty if it tells none.
     pub fn cluster_name(&self) -> &str {
         self.0.server_property("cluster_name").unwrap_or_default()
     }
@@ -32,7 +34,11 @@ impl Probe {
         (self.0.tuning.channel_max, self.0.tuning.frame_max)
     }
 
-    /// The probe is of no further use if this fails or is cancelled.
+    /// Counts the messages and consumers of these queues, in their order.
+    ///
+    /// # Errors
+    /// If the connection fails. After that, or if the call is cancelled, the probe is of no further
+    /// use.
     pub async fn count(&mut self, queues: &[&str]) -> Result<Vec<Counted>, String> {
         let mut counts = Vec::new();
         while counts.len() < queues.len() {
@@ -44,7 +50,8 @@ impl Probe {
         Ok(counts)
     }
 
-    /// Stops at the first queue that is refused, since that closes the channel.
+    /// Appends the counts of these queues to `counts`. Stops after the first queue that is refused,
+    /// since that closes the channel.
     async fn count_some(
         &mut self,
         queues: &[&str],
@@ -53,9 +60,9 @@ impl Probe {
         if !self.0.is_channel_open {
             self.0.call(&Method::ChannelOpen {}).await?;
         }
-        queues
-            .iter()
-            .for_each(|queue| self.0.send(&declaration(&ShortStr::cut(queue), None)));
+        for queue in queues {
+            self.0.send(&declaration(&ShortStr::cut(queue), None));
+        }
         for _ in queues {
             match self.0.queue_counts().await {
                 Err(error @ client::Error::ChannelClosed(..)) => {
@@ -66,9 +73,8 @@ impl Probe {
                     });
                     return self.0.socket.turn().await;
                 }
-                counted => {
-                    counts.push(counted.map(|(ready, consumers)| Counted::Up { ready, consumers })?)
-                }
+                Err(error) => return Err(error),
+                Ok((ready, consumers)) => counts.push(Counted::Up { ready, consumers }),
             }
         }
         Ok(())
@@ -76,6 +82,6 @@ impl Probe {
 
     /// Closes the connection in a way that the source logs no warning for.
     pub async fn close(mut self) {
-        drop(self.0.close("OK").await);
+        let _ = self.0.close("OK").await;
     }
 }

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use warren_client::{Connection, Tuning};
 use warren_codec::amqp091::{Method, ReplyCode, Table, Value};
+use warren_codec::uri::Uri;
 use warren_machines::metadata::View;
 use warren_machines::metadata::migration::Stage;
 use warren_model::output::Output;
@@ -22,9 +23,10 @@ use warren_session::session::{Reason, Refusal};
 use super::frames::{CLOSE_STEP_MS, End, Frames, Phase};
 use super::{RELAYED, parsed_uris};
 use crate::options::FRAME_MAX;
+use crate::port::Error;
 use crate::remote::dial_as;
 
-/// An end is not read while so many bytes wait for the other.
+/// An end is not read while this many bytes wait for the other.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 /// The least room for a read. Buffers grow with the frames that they get.
 const READ_BYTES: usize = 4 << 10;
@@ -39,6 +41,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 pub struct Relays {
     view: View,
     tls: Settings,
+    /// Tells the relayed connections that a vhost's stage may have changed.
     stages_tx: watch::Sender<()>,
 }
 
@@ -51,22 +54,25 @@ impl Relay for Relays {
         let relays = self.clone();
         Box::pin(async move {
             let source = relays.log_in(&client, password).await;
-            if source.is_err()
-                && matches!(
+            let is_unlocking = || {
+                matches!(
                     relays.view.catalog().stage(&client.vhost),
                     Stage::Unlocking { .. }
                 )
-            {
+            };
+            if source.is_err() && is_unlocking() {
                 sleep(RETRY_PAUSE).await;
             }
+
             let source = source?;
             let vhost = client.vhost;
             let start: relay::Dialed = Box::new(move |socket, input, stop_rx| {
                 let stop = async move {
                     let mut stages = relays.stages_tx.subscribe();
+                    let is_locked = |(): &()| relays.view.catalog().stage(&vhost).is_locked();
                     tokio::select! {
                         reason = stop_rx => reason.unwrap_or_default(),
-                        _ = stages.wait_for(|()| relays.view.catalog().stage(&vhost).is_locked()) => {
+                        _ = stages.wait_for(is_locked) => {
                             format!("vhost '{vhost}' moves to another broker: connect again")
                         }
                     }
@@ -79,7 +85,7 @@ impl Relay for Relays {
 }
 
 impl Relays {
-    /// `tls` is the node's settings for connections to other brokers.
+    /// Creates a node's relays. `tls` is the node's settings for connections to other brokers.
     pub fn new(view: View, tls: Settings) -> Self {
         Self {
             view,
@@ -93,6 +99,8 @@ impl Relays {
         self.stages_tx.send_replace(());
     }
 
+    /// Logs in at the source of a client's vhost with the client's credentials. Tries the source's
+    /// nodes in random order.
     async fn log_in(
         &self,
         client: &ConnectionInfo,
@@ -106,24 +114,20 @@ impl Relays {
             )
         };
         let password = password.and_then(|password| String::from_utf8(password.into()).ok());
-        let Some(password) = password.filter(|_| client.protocol_label == "amqp091") else {
+        let (Some(password), "amqp091") = (password, &*client.protocol_label) else {
             return Err(refusal(
                 Reason::NoVhostAccess,
                 "and only clients of AMQP 0-9-1 with a password are relayed",
             ));
         };
-        let mut properties = client.client_properties.clone();
-        if properties.contains(RELAYED) {
+        if client.client_properties.contains(RELAYED) {
             return Err(refusal(
                 Reason::NoVhostAccess,
                 "whose address leads to a relay",
             ));
         }
-        properties.insert(RELAYED, client.peer.to_string());
-        let capabilities = properties.get("capabilities").and_then(Value::as_table);
-        let mut capabilities: Table = capabilities.cloned().unwrap_or_default();
-        capabilities.insert("authentication_failure_close", true);
-        properties.insert("capabilities", capabilities);
+
+        let properties = relayed_properties(client);
         let mut uris = self
             .view
             .catalog()
@@ -132,21 +136,7 @@ impl Relays {
             .unwrap_or_default();
         uris.shuffle(&mut rand::rng());
         for mut uri in uris {
-            uri.user = client.user.to_string();
-            uri.password = password.clone();
-            // The client must not get in by this node's certificate.
-            uri.query.retain(|(key, _)| key != "auth_mechanism");
-            let heartbeat = client.timeout_s.into();
-            let channel_max = client.channel_max.into();
-            let tuning = [
-                ("heartbeat", heartbeat),
-                ("channel_max", channel_max),
-                ("frame_max", client.frame_max),
-            ];
-            uri.query.splice(
-                ..0,
-                tuning.map(|(key, value)| (key.to_owned(), value.to_string())),
-            );
+            adapt_uri(&mut uri, client, &password);
             match dial_as(&uri, &self.tls, properties.clone()).await {
                 Ok(source) if source.tuning.frame_max < client.frame_max.min(FRAME_MAX) => {
                     return Err(refusal(
@@ -155,21 +145,11 @@ impl Relays {
                     ));
                 }
                 Ok(source) => return Ok(source),
-                Err(error)
-                    if error.is(ReplyCode::AccessRefused) || error.is(ReplyCode::NotAllowed) =>
-                {
-                    let reason = if error.is(ReplyCode::NotAllowed) {
-                        Reason::NoVhostAccess
-                    } else {
-                        Reason::AccessRefused
-                    };
-                    return Err(Refusal::new(
-                        reason,
-                        error
-                            .text
-                            .split_once(" - ")
-                            .map_or(&*error.text, |(_, text)| text),
-                    ));
+                Err(error) if error.is(ReplyCode::NotAllowed) => {
+                    return Err(source_refusal(Reason::NoVhostAccess, &error));
+                }
+                Err(error) if error.is(ReplyCode::AccessRefused) => {
+                    return Err(source_refusal(Reason::AccessRefused, &error));
                 }
                 Err(error) => tracing::warn!(
                     uri = uri.shown,
@@ -185,6 +165,56 @@ impl Relays {
     }
 }
 
+/// The client's properties as the source gets them: marked as relayed, and asking to be told why a
+/// login is refused.
+fn relayed_properties(client: &ConnectionInfo) -> Table {
+    let mut properties = client.client_properties.clone();
+    properties.insert(RELAYED, client.peer.to_string());
+
+    let capabilities = properties.get("capabilities").and_then(Value::as_table);
+    let mut capabilities: Table = capabilities.cloned().unwrap_or_default();
+    capabilities.insert("authentication_failure_close", true);
+    properties.insert("capabilities", capabilities);
+    properties
+}
+
+/// Gives a URI of the source the client's credentials, and the limits that the client has agreed
+/// to.
+fn adapt_uri(uri: &mut Uri, client: &ConnectionInfo, password: &str) {
+    uri.user = client.user.to_string();
+    uri.password = password.to_owned();
+    // The client must not get in by this node's certificate.
+    uri.query.retain(|(key, _)| key != "auth_mechanism");
+
+    let tuning = [
+        ("heartbeat", client.timeout_s.into()),
+        ("channel_max", client.channel_max.into()),
+        ("frame_max", client.frame_max),
+    ];
+    let options = tuning.map(|(key, value)| (key.to_owned(), value.to_string()));
+    uri.query.splice(..0, options);
+}
+
+/// Passes on the source's refusal of a login, without the reply code in front of its text.
+fn source_refusal(reason: Reason, error: &Error) -> Refusal {
+    let text = error
+        .text
+        .split_once(" - ")
+        .map_or(&*error.text, |(_, text)| text);
+    Refusal::new(reason, text)
+}
+
+/// The longest time that a phase of the close may last.
+fn phase_timeout(phase: Phase) -> Duration {
+    if matches!(phase, Phase::ClosingLast(_)) {
+        LINGER
+    } else {
+        Duration::from_millis(CLOSE_STEP_MS)
+    }
+}
+
+/// Relays frames between a client and the source until both are closed. `from_client` is the input
+/// that was read already. `stop` begins the close, and yields its reason.
 async fn run(
     client: Socket,
     mut from_client: BytesMut,
@@ -208,6 +238,8 @@ async fn run(
     let mut phase = Phase::Open;
     let mut due = Instant::now();
     frames.send(End::Client, &Method::ConnectionOpenOk {});
+    let stall_timeout = 2 * Duration::from_secs(heartbeat_s.into());
+
     loop {
         frames.receive(End::Client, &mut from_client, frame_max);
         // RabbitMQ sends properties in one frame, however large they are.
@@ -221,14 +253,10 @@ async fn run(
         }
         let reads_source = for_client.len() < OUTPUT_BYTES_MAX;
         let reads_client = for_source.len() < OUTPUT_BYTES_MAX;
-        if std::mem::replace(&mut phase, frames.phase) != phase {
-            let is_last = matches!(phase, Phase::ClosingLast(_));
-            due = Instant::now()
-                + if is_last {
-                    LINGER
-                } else {
-                    Duration::from_millis(CLOSE_STEP_MS)
-                };
+
+        if phase != frames.phase {
+            phase = frames.phase;
+            due = Instant::now() + phase_timeout(phase);
             // The source requeues what the client holds only when its socket is closed.
             if phase == Phase::ClosingLast(End::Client) {
                 (reader, writer) = tokio::io::split(Box::new(tokio::io::empty()) as _);
@@ -239,37 +267,47 @@ async fn run(
         match phase {
             Phase::Closed => return,
             Phase::ClosingLast(End::Client) if !has_source && to_client.is_empty() => {
-                client.shut_down()
+                client.shut_down();
             }
             Phase::ClosingLast(End::Source) if !has_client && to_source.is_empty() => {
-                drop(tokio::time::timeout_at(due, writer.shutdown()).await);
+                let _ = tokio::time::timeout_at(due, writer.shutdown()).await;
             }
             _ => {}
         }
+
         from_source.reserve(READ_BYTES);
         // An end that cannot be written to may still have input, and counts as lost once that is
         // read.
         tokio::select! {
-            read = client.read(&mut from_client), if has_client && reads_client => has_client = matches!(read, Ok(1..)),
-            read = reader.read_buf(&mut from_source), if has_source && reads_source => has_source = matches!(read, Ok(1..)),
-            written = client.write(&mut to_client), if has_client && !to_client.is_empty() => if written.is_err() {
-                to_client.clear();
-                has_client = reads_client;
-            },
-            written = writer.write_buf(&mut to_source), if has_source && !to_source.is_empty() => if written.is_err() {
-                to_source.clear();
-                has_source = reads_source;
-            },
+            read = client.read(&mut from_client), if has_client && reads_client => {
+                has_client = matches!(read, Ok(1..));
+            }
+            read = reader.read_buf(&mut from_source), if has_source && reads_source => {
+                has_source = matches!(read, Ok(1..));
+            }
+            written = client.write(&mut to_client), if has_client && !to_client.is_empty() => {
+                if written.is_err() {
+                    to_client.clear();
+                    has_client = reads_client;
+                }
+            }
+            written = writer.write_buf(&mut to_source), if has_source && !to_source.is_empty() => {
+                if written.is_err() {
+                    to_source.clear();
+                    has_source = reads_source;
+                }
+            }
             reason = &mut stop, if phase == Phase::Open => frames.stop(reason),
             // A client that neither reads nor writes hides that the source has given it up.
-            () = sleep(2 * Duration::from_secs(heartbeat_s.into())), if !reads_source && heartbeat_s > 0 => return,
+            () = sleep(stall_timeout), if !reads_source && heartbeat_s > 0 => return,
             () = sleep_until(due), if phase != Phase::Open => frames.advance(),
         }
-        for (end, _) in [(End::Client, has_client), (End::Source, has_source)]
-            .into_iter()
-            .filter(|(_, has)| !has)
-        {
-            frames.on_lost(end);
+
+        if !has_client {
+            frames.on_lost(End::Client);
+        }
+        if !has_source {
+            frames.on_lost(End::Source);
         }
     }
 }

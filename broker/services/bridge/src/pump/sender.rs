@@ -235,7 +235,7 @@ impl Sender {
                 }
                 Event::Returned => self.on_returned(now_ms),
                 Event::Missed(sequence, cause) => {
-                    self.schedule_retry(sequence, Some(cause), now_ms)
+                    self.schedule_retry(sequence, Some(cause), now_ms);
                 }
                 Event::Delivered(_) | Event::Oversized(_) | Event::Answered { .. } => {}
             }

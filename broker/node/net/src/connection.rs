@@ -36,7 +36,7 @@ mod socket;
 pub mod tls;
 pub mod websocket;
 
-/// The size of reads adapts to the client within these bounds.
+/// The smallest and the largest read, in bytes. Between them, the size adapts to the client.
 const READ_MIN: usize = 4 << 10;
 const READ_MAX: usize = 256 << 10;
 /// A connection that reads this much in a turn counts as busy. On a busy node, no read is larger.
@@ -46,37 +46,43 @@ const TIMER_SLACK_MS: u64 = 2;
 
 /// The settings of one listener, which its connections share.
 pub struct Port {
-    /// Not empty.
+    /// The protocols that the listener serves, of which a client's first bytes choose one. Not
+    /// empty.
     pub protocols: &'static [Offer],
     /// What lies between the socket and the protocol, the lowest layer first.
     pub layers: Vec<NewLayer>,
     /// Whether connections must begin with a header of the [PROXY protocol](crate::proxy).
     pub expects_proxy: bool,
+    /// The connection limits and the node's parts that the listener's clients use.
     pub service: Service,
 }
 
-/// The limits for a listener's clients, and their way into the node. Listeners with clones of it
-/// share these limits.
+/// The limits for a listener's clients, and the parts of the node that serve them. Listeners that
+/// have clones of one `Service` share its limits.
 #[derive(Clone)]
 pub struct Service {
-    /// Clients are refused while this service has so many connections.
+    /// The maximum number of this service's connections. Further clients are refused.
     pub connections_max: usize,
+    /// The registry in which the connections are listed and counted.
     pub connections: Registry,
     /// Further limits, which other services or only some listeners may share.
     pub quotas: Vec<Quota>,
+    /// Relays the clients whose vhost is still on another broker.
     pub relay: Arc<dyn relay::Relay>,
     /// Admission control for connections that have not authenticated yet.
     pub admission: Admission,
     /// One permit for each socket that may stay open after its connection has closed.
     pub lingering: Arc<Semaphore>,
+    /// What all sessions of the node share, such as limits and threads.
     pub shared: Arc<Shared>,
 }
 
-/// A limit for the connections of all services that have the same `sockets`.
+/// A connection limit that is shared by all services that have a clone of it.
 #[derive(Clone)]
 pub struct Quota {
-    /// Has a weak reference for each of them.
+    /// Counts the connections: each one holds a weak reference to this `Arc`.
     pub sockets: Arc<()>,
+    /// The maximum number of connections.
     pub max: usize,
 }
 
@@ -86,9 +92,35 @@ pub(crate) struct Accepted {
     pub(crate) endpoints: Endpoints,
     /// The answer to the client once it has logged in, if the node has no room for it.
     pub(crate) refusal: Option<Refusal>,
-    /// Its slot among the connections that have not logged in.
-    pub(crate) admitted: (Ticket, Eviction),
-    pub(crate) counted: (CountedSocket, Vec<Weak<()>>),
+    /// The connection's slot among those that have not logged in.
+    pub(crate) ticket: Ticket,
+    /// Completes when admission control takes that slot away.
+    pub(crate) eviction: Eviction,
+    pub(crate) limit_guard: LimitGuard,
+}
+
+/// Counts a connection towards all connection limits until it is dropped.
+pub(crate) struct LimitGuard {
+    pub(crate) _socket: CountedSocket,
+    /// A weak reference to each [`Quota::sockets`] of the service.
+    pub(crate) _quotas: Vec<Weak<()>>,
+}
+
+/// The running timer for the protocol's next tick.
+#[derive(Clone, Copy)]
+struct TickTimer {
+    handle: SpawnHandle,
+    /// When the timer fires, on the host's clock.
+    due_ms: u64,
+}
+
+/// What the reads of one turn have yielded.
+#[derive(Default)]
+struct ReadOutcome {
+    /// The number of bytes that were appended to the input.
+    len: usize,
+    /// The client has closed the socket, or a read has failed.
+    is_input_over: bool,
 }
 
 /// Asks for the state of a connection and its channels.
@@ -108,11 +140,15 @@ struct EndTurn;
 
 /// The actor of one client connection.
 struct ConnectionActor {
+    /// The protocol's state, which owns the session.
     core: Box<dyn Protocol>,
-    /// Until the first bytes have chosen, `core` is the port's first protocol.
-    has_chosen: bool,
+    /// Whether the client's first bytes have chosen the protocol. Until then, `core` is the port's
+    /// first one.
+    has_chosen_protocol: bool,
+    /// Performs the session's effects on this node.
     host: Host,
     port: Arc<Port>,
+    /// `None` once the socket is closed, lingers, or belongs to a relay.
     socket: Option<Layered>,
     /// Pauses the reading of the socket.
     gate: Rc<Gate>,
@@ -126,8 +162,7 @@ struct ConnectionActor {
     is_input_over: bool,
     /// A write has failed. What the client has sent before is still handled.
     is_output_over: bool,
-    /// The timer for the core's next tick, and when it fires.
-    timer: Option<(SpawnHandle, u64)>,
+    timer: Option<TickTimer>,
     /// The connection's slot among those that have not authenticated yet. Released when the client
     /// has logged in and is no longer [connecting](Protocol::is_connecting).
     ticket: Option<Ticket>,
@@ -136,7 +171,7 @@ struct ConnectionActor {
     /// Whether an [`EndTurn`] message is already in the mailbox.
     is_end_scheduled: bool,
     relay: relay::State,
-    _counted: (CountedSocket, Vec<Weak<()>>),
+    _limit_guard: LimitGuard,
 }
 
 /// Starts the actor of an accepted connection on this thread.
@@ -145,54 +180,42 @@ pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
         stream,
         endpoints,
         refusal,
-        admitted: (ticket, eviction),
-        counted,
+        ticket,
+        eviction,
+        limit_guard,
     } = accepted;
     let socket = Rc::new(TcpStream::from_std(stream)?);
-    if let Err(error) =
-        socket2::SockRef::from(&*socket).set_keepalive(port.service.shared.limits.keepalive)
-    {
-        tracing::debug!(peer = %endpoints.peer, %error, "SO_KEEPALIVE cannot be set");
-    }
-    if let Err(error) = socket.set_nodelay(true) {
-        tracing::debug!(peer = %endpoints.peer, %error, "TCP_NODELAY cannot be set");
-    }
+    set_socket_options(&socket, &port, &endpoints);
     let layers = port
         .layers
         .iter()
-        .map(|new| new())
+        .map(|new_layer| new_layer())
         .collect::<io::Result<Vec<_>>>()?;
+
     ConnectionActor::create(|context| {
-        let host = Host::open(
-            Arc::clone(&port.service.shared),
-            context.address().recipient(),
-            endpoints,
-        );
-        port.service
-            .connections
-            .insert(host.id(), context.address());
+        let service = &port.service;
+        let mailbox = context.address().recipient();
+        let host = Host::open(Arc::clone(&service.shared), mailbox, endpoints);
+        service.connections.insert(host.id(), context.address());
+
         let mut session = host.session();
         // The connection is in the registry already, so it hears of all later changes of the
         // alarms.
-        session.set_alarms(port.service.shared.alarms.active());
-        layers
-            .iter()
-            .for_each(|layer| layer.on_accepted(&mut session));
+        session.set_alarms(service.shared.alarms.active());
+        for layer in &layers {
+            layer.on_accepted(&mut session);
+        }
         if let Some(refusal) = refusal {
             session.refuse_open(refusal);
         }
-        context.spawn(fut::wrap_future(eviction).map(
-            |evicted, actor: &mut ConnectionActor, context| {
-                if evicted.is_ok() && !actor.core.session().has_logged_in() {
-                    actor.act(context, Session::on_lost);
-                }
-            },
-        ));
+
+        close_on_eviction(eviction, context);
         let gate = Rc::new(Gate::default());
         context.add_stream(Readiness::new(Rc::clone(&socket), Rc::clone(&gate)));
+
         ConnectionActor {
             core: (port.protocols[0].start)(session),
-            has_chosen: false,
+            has_chosen_protocol: false,
             host,
             port,
             socket: Some(Layered {
@@ -210,16 +233,51 @@ pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
             awaits_writable: false,
             is_end_scheduled: false,
             relay: relay::State::None,
-            _counted: counted,
+            _limit_guard: limit_guard,
         }
     });
     Ok(())
 }
 
+/// Sets `SO_KEEPALIVE` and `TCP_NODELAY`. A connection works without them, so failures are only
+/// logged.
+fn set_socket_options(socket: &TcpStream, port: &Port, endpoints: &Endpoints) {
+    let keepalive = port.service.shared.limits.keepalive;
+    if let Err(error) = socket2::SockRef::from(socket).set_keepalive(keepalive) {
+        tracing::debug!(peer = %endpoints.peer, %error, "SO_KEEPALIVE cannot be set");
+    }
+    if let Err(error) = socket.set_nodelay(true) {
+        tracing::debug!(peer = %endpoints.peer, %error, "TCP_NODELAY cannot be set");
+    }
+}
+
+/// Closes the connection if admission control evicts it before the client has logged in.
+fn close_on_eviction(eviction: Eviction, context: &mut Context<ConnectionActor>) {
+    let eviction = fut::wrap_future::<_, ConnectionActor>(eviction);
+    context.spawn(eviction.map(|result, actor, context| {
+        let is_evicted = result.is_ok();
+        if is_evicted && !actor.core.session().has_logged_in() {
+            actor.tell_session(context, Session::on_lost);
+        }
+    }));
+}
+
+/// The size of the next read, after one of up to `requested` bytes has yielded `received` bytes. It
+/// doubles for a client that fills the reads, and halves for one that leaves them mostly empty.
+fn adapt_read_len(requested: usize, received: usize, read_max: usize) -> usize {
+    if received >= requested {
+        (requested * 2).min(read_max)
+    } else if received < requested / 4 {
+        (requested / 2).max(READ_MIN)
+    } else {
+        requested
+    }
+}
+
 impl ConnectionActor {
     /// Calls `act`. A panic in it ends only this connection, without using the session, which may
     /// be inconsistent.
-    fn contained(
+    fn contain_panics(
         &mut self,
         context: &mut Context<Self>,
         act: impl FnOnce(&mut Self, &mut Context<Self>),
@@ -236,9 +294,9 @@ impl ConnectionActor {
         }
     }
 
-    /// To be called before each event: sets the time, and schedules the end of the turn after all
-    /// waiting events.
-    fn begin(&mut self, context: &mut Context<Self>) {
+    /// Sets the session's time, and schedules the end of the turn after all waiting events. Must be
+    /// called before each event.
+    fn begin_event(&mut self, context: &mut Context<Self>) {
         if !self.is_end_scheduled {
             self.is_end_scheduled = true;
             context.notify(EndTurn);
@@ -246,179 +304,234 @@ impl ConnectionActor {
         self.core.begin(self.host.now_ms());
     }
 
-    /// Tells the session something, in this turn or a new one.
-    fn act(&mut self, context: &mut Context<Self>, act: impl FnOnce(&mut Session)) {
-        self.contained(context, |actor, context| {
-            actor.begin(context);
+    /// Calls `act` on the session as an event of this turn, or of a new one.
+    fn tell_session(&mut self, context: &mut Context<Self>, act: impl FnOnce(&mut Session)) {
+        self.contain_panics(context, |actor, context| {
+            actor.begin_event(context);
             actor.core.act(act);
         });
     }
 
-    fn end(&mut self, context: &mut Context<Self>) {
+    /// Sends what the turn's events have produced for queues and for the client. Then stops the
+    /// actor if the session is over, or else prepares for the next turn.
+    fn end_turn(&mut self, context: &mut Context<Self>) {
         self.is_end_scheduled = false;
         self.core.begin(self.host.now_ms());
         self.core.end_turn(&mut self.host.leaders);
-        self.perform(context);
+        self.perform_effects(context);
+
         self.write(context);
-        if self.is_socket_spent() {
-            self.lose();
+        if self.is_socket_finished() {
+            self.on_socket_lost();
         }
         self.core.flush(&mut self.host.leaders);
-        self.perform(context);
+        self.perform_effects(context);
+
         for group in self.host.leaders.end_turn() {
-            self.act(context, |session| {
-                session.on_event(SessionEvent::QueueGone { group })
+            self.tell_session(context, |session| {
+                session.on_event(SessionEvent::QueueGone { group });
             });
         }
         self.host.report(&mut *self.core);
-        self.follow_relay(context);
-        let session = self.core.session();
-        if let Some(ticket) = self.ticket.as_ref().filter(|_| session.has_logged_in()) {
-            ticket.on_logged_in();
-            // A cluster that does not answer one client must not keep the others out for long.
-            let is_late = self.host.now_ms() >= session.limits().handshake_timeout_ms;
-            self.ticket
-                .take_if(|_| is_late || !self.core.is_connecting());
-        }
-        let phase = session.phase();
-        let is_over = session.is_over();
-        if is_over {
-            if let Phase::Closed { by_client } = phase
-                && (by_client || session.has_logged_in())
-                && let Some(socket) = self.socket.take()
-            {
-                let lingering = Arc::clone(&self.port.service.lingering);
-                actix_rt::spawn(linger::until_client_closes(socket, lingering, by_client));
-            }
+        self.update_relay(context);
+        self.release_ticket_after_login();
+
+        if self.core.session().is_over() {
+            self.start_lingering();
             self.hang_up();
-            return context.stop();
+            context.stop();
+            return;
         }
-        if phase == Phase::Lost {
+        if self.core.session().phase() == Phase::Lost {
             self.hang_up();
         }
-        let is_finishing = self.is_input_over && self.core.holds_input();
-        self.gate
-            .set_open(self.core.session_mut().decide_reading() && !is_finishing);
-        self.gate.set_has_work(self.core.has_unfinished_work());
-        self.arm(context);
+        self.update_gate();
+        self.arm_timer(context);
     }
 
-    fn perform(&mut self, context: &mut Context<Self>) {
+    /// Gives the admission ticket back once the client has logged in and has finished connecting.
+    fn release_ticket_after_login(&mut self) {
+        let Some(ticket) = &self.ticket else {
+            return;
+        };
+        let session = self.core.session();
+        if !session.has_logged_in() {
+            return;
+        }
+        ticket.on_logged_in();
+
+        // A cluster that does not answer one client must not keep the others out for long.
+        let is_late = self.host.now_ms() >= session.limits().handshake_timeout_ms;
+        if is_late || !self.core.is_connecting() {
+            self.ticket = None;
+        }
+    }
+
+    /// Hands the socket to a task that waits for the client to close it, if the connection has
+    /// closed in order. A client that was refused before its login gets no such favour.
+    fn start_lingering(&mut self) {
+        let session = self.core.session();
+        let Phase::Closed { by_client } = session.phase() else {
+            return;
+        };
+        if !by_client && !session.has_logged_in() {
+            return;
+        }
+        if let Some(socket) = self.socket.take() {
+            let lingering = Arc::clone(&self.port.service.lingering);
+            actix_rt::spawn(linger::until_client_closes(socket, lingering, by_client));
+        }
+    }
+
+    /// Decides whether the socket is read further, and whether a turn is needed without input.
+    fn update_gate(&mut self) {
+        // A closed socket is always readable, so it would wake the actor in a loop.
+        let is_finishing_input = self.is_input_over && self.core.holds_input();
+        let wants_input = self.core.session_mut().decide_reading();
+        self.gate.set_open(wants_input && !is_finishing_input);
+        self.gate.set_has_work(self.core.has_unfinished_work());
+    }
+
+    /// Performs the session's effects. Those that must wait run as futures, whose results return to
+    /// the session as events.
+    fn perform_effects(&mut self, context: &mut Context<Self>) {
         for work in self.host.perform(self.core.session_mut()) {
             context.spawn(work.into_actor(self).map(|completion, actor, context| {
-                actor.act(context, |session| session.complete(completion));
+                actor.tell_session(context, |session| session.complete(completion));
             }));
         }
     }
 
     /// Hands the session to another of the port's protocols, if the first bytes ask for it.
     fn choose_protocol(&mut self) {
-        if !self.has_chosen
-            && let Some(position) = Offer::choose(self.port.protocols, &self.input)
-        {
-            self.has_chosen = true;
-            if position > 0 {
-                let session = std::mem::replace(self.core.session_mut(), self.host.session());
-                self.core = (self.port.protocols[position].start)(session);
-            }
+        if self.has_chosen_protocol {
+            return;
+        }
+        let Some(position) = Offer::choose(self.port.protocols, &self.input) else {
+            return;
+        };
+
+        self.has_chosen_protocol = true;
+        if position > 0 {
+            let placeholder = self.host.session();
+            let session = std::mem::replace(self.core.session_mut(), placeholder);
+            self.core = (self.port.protocols[position].start)(session);
         }
     }
 
+    /// Reads one turn's input from the socket, and gives it to the protocol.
     fn read(&mut self) {
+        let outcome = self.fill_input();
         let Some(socket) = &mut self.socket else {
             return;
         };
-        let mut total = 0;
-        let mut is_lost = false;
-        // Before the login, the buffer stays small.
-        let read_max = match self.core.session().has_logged_in() {
-            false => READ_MIN,
-            true if self.core.session().is_node_busy() => READ_BULK,
-            true => READ_MAX,
-        };
-        self.read_len = self.read_len.min(read_max);
-        // A layer reads in bulk, however little of that is for the protocol.
-        let has_layers = !socket.layers.is_empty();
-        let mut reads = 0..if has_layers {
-            1 + read_max.div_ceil(READ_BULK)
-        } else {
-            usize::MAX
-        };
-        while total < read_max && reads.next().is_some() {
-            match socket.read(&mut self.input, self.read_len, read_max) {
-                Ok(0) => {
-                    is_lost = true;
-                    break;
-                }
-                Ok(read) => {
-                    total += read;
-                    if read >= self.read_len {
-                        self.read_len = (self.read_len * 2).min(read_max);
-                    } else if read < self.read_len / 4 {
-                        self.read_len = (self.read_len / 2).max(READ_MIN);
-                    }
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                    tracing::warn!(peer = %self.core.session().endpoints().peer, %error, "a client's TLS failed");
-                    is_lost = true;
-                    break;
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "a client's socket cannot be read");
-                    is_lost = true;
-                    break;
-                }
-            }
+        for layer in &mut socket.layers {
+            layer.report(self.core.session_mut());
         }
-        socket
-            .layers
-            .iter_mut()
-            .for_each(|layer| layer.report(self.core.session_mut()));
-        self.gate
-            .set_busy(total >= READ_BULK || (has_layers && socket.readiness().is_some()));
-        if total > 0 {
+
+        // A layer may have read much that yields little for the protocol.
+        let has_layers = !socket.layers.is_empty();
+        let is_busy = outcome.len >= READ_BULK || (has_layers && socket.readiness().is_some());
+        self.gate.set_busy(is_busy);
+
+        if outcome.len > 0 {
             self.choose_protocol();
-            self.receive(total);
+            self.handle_input(outcome.len);
         }
         // A quiet client keeps no buffer.
         if self.input.is_empty() && self.read_len == READ_MIN {
             self.input = BytesMut::new();
         }
-        self.is_input_over = is_lost;
+
+        self.is_input_over = outcome.is_input_over;
         if self.has_handled_all_input() {
-            self.lose();
+            self.on_socket_lost();
         }
     }
 
-    /// Gives the input to the protocol. `read` of its bytes are new.
-    fn receive(&mut self, read: usize) {
+    /// The number of bytes after which a turn stops reading.
+    fn read_max(&self) -> usize {
+        let session = self.core.session();
+        if !session.has_logged_in() {
+            // Before the login, the buffer stays small.
+            READ_MIN
+        } else if session.is_node_busy() {
+            READ_BULK
+        } else {
+            READ_MAX
+        }
+    }
+
+    /// Appends to `input` until the socket is empty or closed, or this turn has read its share.
+    fn fill_input(&mut self) -> ReadOutcome {
+        let mut outcome = ReadOutcome::default();
+        let read_max = self.read_max();
+        let Some(socket) = &mut self.socket else {
+            return outcome;
+        };
+        self.read_len = self.read_len.min(read_max);
+
+        // A layer reads in bulk, however little of that is for the protocol, so its reads are
+        // limited in number too.
+        let reads_max = if socket.layers.is_empty() {
+            usize::MAX
+        } else {
+            1 + read_max.div_ceil(READ_BULK)
+        };
+        let mut reads = 0;
+        while outcome.len < read_max && reads < reads_max && !outcome.is_input_over {
+            reads += 1;
+            match socket.read(&mut self.input, self.read_len, read_max) {
+                Ok(0) => outcome.is_input_over = true,
+                Ok(len) => {
+                    outcome.len += len;
+                    self.read_len = adapt_read_len(self.read_len, len, read_max);
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    let peer = self.core.session().endpoints().peer;
+                    tracing::warn!(%peer, %error, "a client's TLS failed");
+                    outcome.is_input_over = true;
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "a client's socket cannot be read");
+                    outcome.is_input_over = true;
+                }
+            }
+        }
+        outcome
+    }
+
+    /// Gives the input to the protocol. The last `new_len` bytes of it have just been read.
+    fn handle_input(&mut self, new_len: usize) {
         self.input_len_peak = self.input_len_peak.max(self.input.len());
-        self.core.receive(&mut self.input, read);
-        // Only a large frame needs more room than reads do. The buffer for those is kept until the
-        // next tick.
+        self.core.receive(&mut self.input, new_len);
+
+        // A buffer that has grown for a large frame is shrunk at once. One of the size that reads
+        // need is kept until the next tick.
         if self.input_len_peak > 2 * READ_MAX {
             self.shrink_input();
         }
     }
 
-    /// Frees the buffer if most of it is unused. Budgets only count the bytes that are left, so
-    /// those must not keep it.
+    /// Frees the input buffer if most of it is unused. Memory budgets only count the unhandled
+    /// bytes, so a few of them must not keep a large buffer alive.
     fn shrink_input(&mut self) {
         if self.input.len() <= self.input_len_peak / 2 {
-            (self.input, self.input_len_peak) = (BytesMut::from(&self.input[..]), self.input.len());
+            self.input = BytesMut::from(&self.input[..]);
+            self.input_len_peak = self.input.len();
         }
     }
 
-    /// Whether the socket is closed, and the session may learn that.
+    /// Whether the socket is closed, and all input that came before is handled.
     fn has_handled_all_input(&self) -> bool {
         self.is_input_over && !self.core.session().has_input_left() && !self.core.holds_input()
     }
 
-    /// Whether the socket is closed or has failed, and the rest of its input is handled or could
-    /// wait for long.
-    fn is_socket_spent(&self) -> bool {
+    /// Whether the socket is closed or has failed, and its remaining input is handled or could wait
+    /// for long.
+    fn is_socket_finished(&self) -> bool {
         let session = self.core.session();
         let is_held_up = || {
             session
@@ -432,6 +545,8 @@ impl ConnectionActor {
         }
     }
 
+    /// Writes the session's output until it is empty or the socket is full. In the latter case, a
+    /// new turn begins when the socket has room again.
     fn write(&mut self, context: &mut Context<Self>) {
         if self.awaits_writable || self.is_output_over {
             return;
@@ -457,26 +572,31 @@ impl ConnectionActor {
                 }
             }
         }
+
         self.awaits_writable = true;
         let socket = Rc::clone(&socket.stream);
         let writable = async move { socket.writable().await.is_ok() }.into_actor(self);
         context.spawn(writable.map(|is_writable, actor, context| {
             actor.awaits_writable = false;
             actor.is_output_over = !is_writable;
-            actor.contained(context, Self::begin);
+            actor.contain_panics(context, Self::begin_event);
         }));
     }
 
-    fn lose(&mut self) {
+    fn on_socket_lost(&mut self) {
         self.core.act(Session::on_lost);
     }
 
     /// Whether the client has closed its socket, even if there is input left to read.
     fn has_client_hung_up(&self) -> bool {
-        let ready = self.socket.as_ref().and_then(Layered::readiness);
-        ready.is_some_and(|ready| ready.map_or(true, |ready| ready.is_read_closed()))
+        match self.socket.as_ref().and_then(Layered::readiness) {
+            Some(Ok(ready)) => ready.is_read_closed(),
+            Some(Err(_)) => true,
+            None => false,
+        }
     }
 
+    /// Stops reading, closes the socket, and discards the unhandled input.
     fn hang_up(&mut self) {
         self.gate.end();
         if let Some(mut socket) = self.socket.take() {
@@ -485,30 +605,34 @@ impl ConnectionActor {
         self.input = BytesMut::new();
     }
 
-    fn arm(&mut self, context: &mut Context<Self>) {
+    /// Starts the timer for the protocol's next tick, unless the running one fires early enough.
+    fn arm_timer(&mut self, context: &mut Context<Self>) {
         let Some(due_ms) = self.core.next_tick_ms() else {
             return;
         };
-        if let Some((handle, armed_ms)) = self.timer {
-            if armed_ms <= due_ms + TIMER_SLACK_MS {
+        if let Some(timer) = self.timer {
+            if timer.due_ms <= due_ms + TIMER_SLACK_MS {
                 return;
             }
-            context.cancel_future(handle);
+            context.cancel_future(timer.handle);
         }
-        let delay = Duration::from_millis(due_ms.saturating_sub(self.host.now_ms()).max(1));
-        let handle = context.run_later(delay, |actor, context| {
+
+        let delay_ms = due_ms.saturating_sub(self.host.now_ms()).max(1);
+        let handle = context.run_later(Duration::from_millis(delay_ms), |actor, context| {
             actor.timer = None;
             actor.shrink_input();
-            actor.contained(context, |actor, context| {
-                actor.host.leaders.on_tick(actor.host.now_ms());
-                actor.begin(context);
-                actor.core.act(Session::on_tick);
-                if actor.core.session().watches_for_hang_up() && actor.has_client_hung_up() {
-                    actor.lose();
-                }
-            });
+            actor.contain_panics(context, Self::on_tick);
         });
-        self.timer = Some((handle, due_ms));
+        self.timer = Some(TickTimer { handle, due_ms });
+    }
+
+    fn on_tick(&mut self, context: &mut Context<Self>) {
+        self.host.leaders.on_tick(self.host.now_ms());
+        self.begin_event(context);
+        self.core.act(Session::on_tick);
+        if self.core.session().watches_for_hang_up() && self.has_client_hung_up() {
+            self.on_socket_lost();
+        }
     }
 }
 
@@ -516,7 +640,7 @@ impl Actor for ConnectionActor {
     type Context = Context<Self>;
 
     fn started(&mut self, context: &mut Context<Self>) {
-        self.arm(context);
+        self.arm_timer(context);
     }
 
     fn stopped(&mut self, _context: &mut Context<Self>) {
@@ -525,12 +649,13 @@ impl Actor for ConnectionActor {
     }
 }
 
+/// Handles the items of [`Readiness`]: the socket may have input, or work is unfinished.
 impl StreamHandler<()> for ConnectionActor {
     fn handle(&mut self, (): (), context: &mut Context<Self>) {
-        self.contained(context, |actor, context| {
-            actor.begin(context);
+        self.contain_panics(context, |actor, context| {
+            actor.begin_event(context);
             if actor.core.has_unfinished_work() {
-                actor.receive(0);
+                actor.handle_input(0);
             } else {
                 actor.read();
             }
@@ -546,10 +671,11 @@ impl Handler<SessionEvent> for ConnectionActor {
     type Result = ();
 
     fn handle(&mut self, event: SessionEvent, context: &mut Context<Self>) {
-        self.contained(context, |actor, context| {
-            actor.begin(context);
-            if matches!(event, SessionEvent::Events(_)) && actor.core.session().is_output_filling()
-            {
+        self.contain_panics(context, |actor, context| {
+            actor.begin_event(context);
+            // Events from queues add to the output, so make room for them first.
+            let is_from_queue = matches!(event, SessionEvent::Events(_));
+            if is_from_queue && actor.core.session().is_output_filling() {
                 actor.write(context);
             }
             actor.host.leaders.observe(&event);
@@ -562,7 +688,7 @@ impl Handler<AlarmsChanged> for ConnectionActor {
     type Result = ();
 
     fn handle(&mut self, AlarmsChanged(active): AlarmsChanged, context: &mut Context<Self>) {
-        self.act(context, |session| session.set_alarms(active));
+        self.tell_session(context, |session| session.set_alarms(active));
     }
 }
 
@@ -570,7 +696,7 @@ impl Handler<EndTurn> for ConnectionActor {
     type Result = ();
 
     fn handle(&mut self, _: EndTurn, context: &mut Context<Self>) {
-        self.contained(context, Self::end);
+        self.contain_panics(context, Self::end_turn);
     }
 }
 
@@ -579,14 +705,16 @@ impl Handler<Describe> for ConnectionActor {
 
     fn handle(&mut self, _: Describe, context: &mut Context<Self>) -> Option<ConnectionInfo> {
         let mut description = None;
-        self.contained(context, |actor, _| {
-            description = Some(actor.core.describe())
+        self.contain_panics(context, |actor, _| {
+            description = Some(actor.core.describe());
         });
         let mut description = description?;
-        self.socket
-            .iter()
-            .flat_map(|socket| &socket.layers)
-            .for_each(|layer| layer.describe(&mut description));
+
+        if let Some(socket) = &self.socket {
+            for layer in &socket.layers {
+                layer.describe(&mut description);
+            }
+        }
         Some(description)
     }
 }

@@ -15,7 +15,7 @@ use warren_directory::files::Sockets;
 use warren_session::session::host::Shared;
 use warren_session::session::{Endpoints, Reason, Refusal};
 
-use crate::connection::{self, Accepted, Port, Service};
+use crate::connection::{self, Accepted, LimitGuard, Port, Service};
 use crate::proxy;
 
 /// How long the HTTP API waits for a session while all are in use.
@@ -43,7 +43,7 @@ impl InternalSessions {
         }
     }
 
-    /// Another pool of the same size.
+    /// Returns an independent pool of permits of the same size, for the same node.
     pub fn with_own_permits(&self) -> Self {
         Self {
             permits: Arc::new(Semaphore::new(Sockets::of_process().internal)),
@@ -51,16 +51,19 @@ impl InternalSessions {
         }
     }
 
+    /// What all sessions of the node share, such as limits and threads.
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
 
     /// Waits until another session may be opened. The caller keeps the permit as long as it uses
     /// the session.
+    ///
+    /// # Errors
+    /// Fails if no session becomes free within 30 seconds.
     pub async fn admit(&self) -> io::Result<OwnedSemaphorePermit> {
-        let Ok(Ok(permit)) =
-            timeout(INTERNAL_WAIT, Arc::clone(&self.permits).acquire_owned()).await
-        else {
+        let acquire = Arc::clone(&self.permits).acquire_owned();
+        let Ok(Ok(permit)) = timeout(INTERNAL_WAIT, acquire).await else {
             return Err(io::Error::other(
                 "too many requests are in progress for the node's limit of open files",
             ));
@@ -72,13 +75,14 @@ impl InternalSessions {
 /// One open port for clients. Clones control the same one.
 #[derive(Clone)]
 pub struct Listener {
-    order: watch::Sender<Order>,
+    desired_state: watch::Sender<DesiredState>,
+    /// Whether the port is open. The sender is dropped when the listener has stopped.
     is_open: watch::Receiver<bool>,
 }
 
-/// A listener's desired state.
+/// What a listener's task is asked to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Order {
+enum DesiredState {
     Accept,
     /// Close the port. Open connections continue.
     Suspend,
@@ -88,55 +92,62 @@ enum Order {
 impl Listener {
     /// Binds the address and starts accepting clients. Must be called in a tokio runtime, which
     /// does the accepting.
+    ///
+    /// # Errors
+    /// Fails if the address cannot be bound.
     pub fn start(address: SocketAddr, port: Port) -> io::Result<Self> {
         let socket = bind(address)?;
         for offer in port.protocols {
-            port.service
-                .shared
-                .directory
-                .statistics()
-                .add_protocol(offer.name.label);
+            let statistics = port.service.shared.directory.statistics();
+            statistics.add_protocol(offer.name.label);
         }
-        let (order, mut orders) = watch::channel(Order::Accept);
-        let (opened, is_open) = watch::channel(true);
-        let accepting = Arc::new(Accepting {
+
+        let (desired_state, mut desired_state_rx) = watch::channel(DesiredState::Accept);
+        let (is_open_tx, is_open) = watch::channel(true);
+        let acceptor = Arc::new(Acceptor {
             port: Arc::new(port),
             sockets: Sockets::of_process(),
-            next: AtomicUsize::new(0),
+            next_thread: AtomicUsize::new(0),
         });
         tokio::spawn(async move {
-            let mut open = Some(socket);
-            while let Some(socket) = open {
-                opened.send_replace(true);
-                accepting.accept(socket, &mut orders).await;
-                opened.send_replace(false);
-                open = open_again(address, &mut orders).await;
+            let mut next_socket = Some(socket);
+            while let Some(socket) = next_socket {
+                is_open_tx.send_replace(true);
+                acceptor.accept(socket, &mut desired_state_rx).await;
+                is_open_tx.send_replace(false);
+                next_socket = open_again(address, &mut desired_state_rx).await;
             }
         });
-        Ok(Self { order, is_open })
+        Ok(Self {
+            desired_state,
+            is_open,
+        })
     }
 
-    /// Returns once the port is closed, or open again.
+    /// Closes the port if `suspends` is set, or else opens it again, and waits until that is done.
+    /// Open connections continue. Has no effect on a listener that has stopped.
     pub async fn suspend(&self, suspends: bool) {
-        let order = if suspends {
-            Order::Suspend
+        let new_state = if suspends {
+            DesiredState::Suspend
         } else {
-            Order::Accept
+            DesiredState::Accept
         };
-        self.order.send_if_modified(|known| {
-            *known != Order::Stop && std::mem::replace(known, order) != order
+        self.desired_state.send_if_modified(|state| {
+            if *state == DesiredState::Stop || *state == new_state {
+                return false;
+            }
+            *state = new_state;
+            true
         });
+
         // The wait only fails if the listener has stopped, so the error is ignored.
-        let _ = self
-            .is_open
-            .clone()
-            .wait_for(|is_open| *is_open != suspends)
-            .await;
+        let mut is_open_rx = self.is_open.clone();
+        let _ = is_open_rx.wait_for(|is_open| *is_open != suspends).await;
     }
 
-    /// Closes the port for good. The connections stay.
+    /// Closes the port for good, and waits for the listener's task to end. The connections stay.
     pub async fn stop(mut self) {
-        self.order.send_replace(Order::Stop);
+        self.desired_state.send_replace(DesiredState::Stop);
         while self.is_open.changed().await.is_ok() {}
     }
 }
@@ -145,14 +156,14 @@ impl Listener {
 /// must stop instead.
 async fn open_again(
     address: SocketAddr,
-    orders: &mut watch::Receiver<Order>,
+    desired_state: &mut watch::Receiver<DesiredState>,
 ) -> Option<TcpListener> {
     loop {
-        let order = orders
-            .wait_for(|order| *order != Order::Suspend)
+        let state = desired_state
+            .wait_for(|state| *state != DesiredState::Suspend)
             .await
-            .map(|order| *order);
-        if !matches!(order, Ok(Order::Accept)) {
+            .map(|state| *state);
+        if !matches!(state, Ok(DesiredState::Accept)) {
             return None;
         }
         match bind(address) {
@@ -174,134 +185,171 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket)
 }
 
-struct Accepting {
+/// Accepts the clients of one listener, and starts their connections.
+struct Acceptor {
     port: Arc<Port>,
+    /// The shares of the process's limit of open files.
     sockets: Sockets,
-    next: AtomicUsize,
+    /// Counts connections, to spread them over the threads round-robin.
+    next_thread: AtomicUsize,
 }
 
-impl Accepting {
+/// A connection limit, and the number of sockets that count towards it.
+#[derive(Clone, Copy)]
+struct LimitUsage {
+    count: usize,
+    max: usize,
+}
+
+impl Acceptor {
     /// Accepts clients until the listener is suspended or stopped.
-    async fn accept(self: &Arc<Self>, socket: TcpListener, orders: &mut watch::Receiver<Order>) {
+    async fn accept(
+        self: &Arc<Self>,
+        socket: TcpListener,
+        desired_state: &mut watch::Receiver<DesiredState>,
+    ) {
         let mut back_off = BACK_OFF_MIN;
         loop {
-            let accepted = tokio::select! {
-                _ = orders.wait_for(|order| *order != Order::Accept) => return,
-                accepted = socket.accept() => accepted,
+            let result = tokio::select! {
+                _ = desired_state.wait_for(|state| *state != DesiredState::Accept) => return,
+                result = socket.accept() => result,
             };
-            match accepted {
-                Ok((stream, peer)) => {
-                    back_off = BACK_OFF_MIN;
-                    match stream.local_addr() {
-                        Ok(local) if self.port.expects_proxy => {
-                            self.greet_proxy(stream, (peer, local), orders.clone())
-                                .await
-                        }
-                        Ok(local) => self.start(stream, (peer, local)).await,
-                        Err(error) => {
-                            tracing::warn!(%peer, %error, "an accepted connection was lost")
-                        }
-                    }
-                }
+            let (stream, peer) = match result {
+                Ok(accepted) => accepted,
                 // Accepting mostly fails for lack of file descriptors. The client waits in the
                 // backlog until the next attempt.
                 Err(error) => {
                     tracing::warn!(%error, "a connection could not be accepted");
                     sleep(back_off).await;
                     back_off = (back_off * 2).min(BACK_OFF_MAX);
+                    continue;
                 }
+            };
+
+            back_off = BACK_OFF_MIN;
+            match stream.local_addr() {
+                Ok(local) if self.port.expects_proxy => {
+                    self.start_after_proxy_header(stream, peer, local, desired_state.clone())
+                        .await;
+                }
+                Ok(local) => self.start_connection(stream, peer, local).await,
+                Err(error) => tracing::warn!(%peer, %error, "an accepted connection was lost"),
             }
         }
     }
 
-    /// Reads the PROXY header in the background. Until then the connection counts as one from the
-    /// proxy's own address.
-    async fn greet_proxy(
+    /// Reads the PROXY header in the background, and then starts the connection. Until then, the
+    /// connection counts as one from the proxy's own address.
+    async fn start_after_proxy_header(
         self: &Arc<Self>,
         mut stream: TcpStream,
-        socket: proxy::Ends,
-        orders: watch::Receiver<Order>,
+        proxy_address: SocketAddr,
+        local: SocketAddr,
+        desired_state: watch::Receiver<DesiredState>,
     ) {
-        let (ticket, eviction) = self.port.service.admission.admit(socket.0.ip()).await;
-        let this = Arc::clone(self);
+        let (ticket, eviction) = self.port.service.admission.admit(proxy_address.ip()).await;
+        let acceptor = Arc::clone(self);
         tokio::spawn(async move {
             let ends = tokio::select! {
-                ends = proxy::accept(&mut stream, socket) => ends,
+                ends = proxy::accept(&mut stream, (proxy_address, local)) => ends,
                 Ok(()) = eviction => None,
             };
             drop(ticket);
-            if let Some(ends) = ends.filter(|_| *orders.borrow() == Order::Accept) {
-                this.start(stream, ends).await;
+
+            let Some((client, destination)) = ends else {
+                return;
+            };
+            let is_accepting = *desired_state.borrow() == DesiredState::Accept;
+            if is_accepting {
+                acceptor.start_connection(stream, client, destination).await;
             }
         });
     }
 
-    async fn start(&self, stream: TcpStream, (peer, local): proxy::Ends) {
+    /// Starts the actor for an accepted socket on one of the node's threads. A client beyond a
+    /// connection limit is refused after its login, or dropped at once if too many are beyond it.
+    async fn start_connection(&self, stream: TcpStream, peer: SocketAddr, local: SocketAddr) {
         let stream = match stream.into_std() {
             Ok(stream) => stream,
-            Err(error) => return tracing::warn!(%peer, %error, "an accepted connection was lost"),
+            Err(error) => {
+                tracing::warn!(%peer, %error, "an accepted connection was lost");
+                return;
+            }
         };
-        let Service {
-            connections,
-            connections_max,
-            quotas,
-            admission,
-            ..
-        } = &self.port.service;
-        // The service has a limit of its own, and shares the node's open files with the other
-        // services.
-        let limits = [
-            (connections.own_sockets(), *connections_max),
-            (connections.all_sockets(), self.sockets.clients),
-        ];
-        let limits = limits.into_iter().chain(
-            quotas
-                .iter()
-                .map(|quota| (Arc::weak_count(&quota.sockets), quota.max)),
-        );
-        let reached = limits
-            .filter(|(count, max)| count >= max)
-            .max_by_key(|(count, max)| count - max);
-        if let Some((count, _)) = reached.filter(|(count, max)| count - max >= self.sockets.refused)
+
+        let reached_limit = self.most_exceeded_limit();
+        if let Some(LimitUsage { count, max }) = reached_limit
+            && count - max >= self.sockets.refused
         {
             tracing::warn!(%peer, count, "a connection beyond the limit was dropped");
             return;
         }
+
         // While this client waits for admission, further ones stay in the listener's backlog.
-        let admitted = admission.admit(peer.ip()).await;
-        let refusal = reached.map(|(_, max)| {
+        let service = &self.port.service;
+        let (ticket, eviction) = service.admission.admit(peer.ip()).await;
+        let refusal = reached_limit.map(|LimitUsage { max, .. }| {
             let text = format!("connection refused: node connection limit ({max}) is reached");
             Refusal::new(Reason::ClientLimit, text)
         });
-        let port = Arc::clone(&self.port);
-        let connected_at_ms = clock::wall_ms();
-        let endpoints = Endpoints {
-            peer,
-            local,
-            connected_at_ms,
-        };
-        let counted = (
-            connections.count_socket(),
-            quotas
-                .iter()
-                .map(|quota| Arc::downgrade(&quota.sockets))
-                .collect(),
-        );
         let accepted = Accepted {
             stream,
-            endpoints,
+            endpoints: Endpoints {
+                peer,
+                local,
+                connected_at_ms: clock::wall_ms(),
+            },
             refusal,
-            admitted,
-            counted,
+            ticket,
+            eviction,
+            limit_guard: self.count_connection(),
         };
-        let start = move || {
+
+        let port = Arc::clone(&self.port);
+        let threads = &service.shared.threads;
+        let thread = &threads[self.next_thread.fetch_add(1, Ordering::Relaxed) % threads.len()];
+        let is_spawned = thread.spawn_fn(move || {
             if let Err(error) = connection::start(port, accepted) {
                 tracing::warn!(%peer, %error, "an accepted connection was lost");
             }
-        };
-        let threads = &self.port.service.shared.threads;
-        if !threads[self.next.fetch_add(1, Ordering::Relaxed) % threads.len()].spawn_fn(start) {
+        });
+        if !is_spawned {
             tracing::error!(%peer, "a connection was dropped: its thread has ended");
+        }
+    }
+
+    /// Of the connection limits that are reached, the one that is exceeded by most. `None` if there
+    /// is room for another connection.
+    fn most_exceeded_limit(&self) -> Option<LimitUsage> {
+        let service = &self.port.service;
+        let service_limit = LimitUsage {
+            count: service.connections.own_sockets(),
+            max: service.connections_max,
+        };
+        // All services share the node's open files.
+        let node_limit = LimitUsage {
+            count: service.connections.all_sockets(),
+            max: self.sockets.clients,
+        };
+        let quotas = service.quotas.iter().map(|quota| LimitUsage {
+            count: Arc::weak_count(&quota.sockets),
+            max: quota.max,
+        });
+
+        [service_limit, node_limit]
+            .into_iter()
+            .chain(quotas)
+            .filter(|limit| limit.count >= limit.max)
+            .max_by_key(|limit| limit.count - limit.max)
+    }
+
+    /// Counts a new connection towards all limits, until the result is dropped.
+    fn count_connection(&self) -> LimitGuard {
+        let service = &self.port.service;
+        let quotas = service.quotas.iter();
+        LimitGuard {
+            _socket: service.connections.count_socket(),
+            _quotas: quotas.map(|quota| Arc::downgrade(&quota.sockets)).collect(),
         }
     }
 }

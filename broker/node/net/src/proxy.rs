@@ -11,89 +11,131 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::time::timeout;
 
-const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
+/// The first bytes of a header of version 1, which is a line of text.
 const LINE_START: &[u8; 6] = b"PROXY ";
 const LINE_LEN_MAX: usize = 107;
+
+/// The first bytes of a header of version 2, which is binary.
+const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
+/// The size of a binary header's fixed part: signature, command, transport, and length.
+const FIXED_LEN: usize = 16;
+/// Version 2 with the command LOCAL: the proxy has connected for itself.
+const COMMAND_LOCAL: u8 = 0x20;
+/// Version 2 with the command PROXY: the proxy has connected for a client.
+const COMMAND_PROXY: u8 = 0x21;
+const TCP_OVER_IPV4: u8 = 0x11;
+const TCP_OVER_IPV6: u8 = 0x21;
+
 /// A proxy sends the header as soon as it has connected.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The client's address, and the address to which it has connected.
 pub type Ends = (SocketAddr, SocketAddr);
 
-/// Reads the header, and no byte more. Returns the ends that it announces, or those of the socket
-/// if the proxy has made the connection for itself. Returns `None` if there is no valid header;
-/// that is logged, except for a health check that only connects.
-pub async fn accept(stream: &mut (impl AsyncRead + Unpin), socket: Ends) -> Option<Ends> {
-    let read = timeout(TIMEOUT, read_header(stream)).await;
-    match read.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
-        Ok(announced) => return Some(announced.unwrap_or(socket)),
-        Err(error) if error.kind() == ErrorKind::InvalidData => {
-            tracing::warn!(peer = %socket.0, %error, "a connection is refused, because proxy_protocol is set");
-        }
-        Err(error) => {
-            tracing::debug!(peer = %socket.0, %error, "a connection ended before its PROXY header")
-        }
-    }
-    None
+/// What a valid header says about the connection.
+enum Header {
+    /// The proxy forwards a client with these addresses.
+    Forwarded(Ends),
+    /// The proxy has connected for itself, or does not know its client's addresses.
+    WithoutAddresses,
 }
 
-async fn read_header(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Ends>> {
-    let mut head = [0; 16];
-    stream.read_exact(&mut head[..LINE_START.len()]).await?;
-    if head.starts_with(LINE_START) {
+/// Reads the PROXY header from `stream`, and no byte more. Returns the addresses that it announces,
+/// or `socket_ends` if it has none. Returns `None` if there is no valid header. That is logged as a
+/// warning, except for a health check that only connects.
+pub async fn accept(stream: &mut (impl AsyncRead + Unpin), socket_ends: Ends) -> Option<Ends> {
+    let (peer, _) = socket_ends;
+    let result = match timeout(TIMEOUT, read_header(stream)).await {
+        Ok(result) => result,
+        Err(_elapsed) => Err(ErrorKind::TimedOut.into()),
+    };
+    match result {
+        Ok(Header::Forwarded(ends)) => Some(ends),
+        Ok(Header::WithoutAddresses) => Some(socket_ends),
+        Err(error) if error.kind() == ErrorKind::InvalidData => {
+            tracing::warn!(%peer, %error, "a connection is refused, because proxy_protocol is set");
+            None
+        }
+        Err(error) => {
+            tracing::debug!(%peer, %error, "a connection ended before its PROXY header");
+            None
+        }
+    }
+}
+
+/// Reads a header of either version. Fails with `InvalidData` if the bytes are not one.
+async fn read_header(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Header> {
+    // The first six bytes tell the versions apart.
+    let mut fixed = [0; FIXED_LEN];
+    stream.read_exact(&mut fixed[..LINE_START.len()]).await?;
+
+    if fixed.starts_with(LINE_START) {
         let mut line = Vec::new();
         while !line.ends_with(b"\r\n") && LINE_START.len() + line.len() < LINE_LEN_MAX {
             line.push(stream.read_u8().await?);
         }
         return parse_line(&line)
-            .ok_or_else(|| invalid("its PROXY header of version 1 is malformed"));
+            .ok_or_else(|| invalid_data("its PROXY header of version 1 is malformed"));
     }
-    if !head.starts_with(&SIGNATURE[..LINE_START.len()]) {
-        return Err(invalid("it does not begin with a PROXY header"));
+    if !fixed.starts_with(&SIGNATURE[..LINE_START.len()]) {
+        return Err(invalid_data("it does not begin with a PROXY header"));
     }
-    stream.read_exact(&mut head[LINE_START.len()..]).await?;
-    let mut rest = vec![0; usize::from(u16::from_be_bytes([head[14], head[15]]))];
-    stream.read_exact(&mut rest).await?;
-    parse_binary(&head, &rest).ok_or_else(|| invalid("its PROXY header of version 2 is malformed"))
+
+    stream.read_exact(&mut fixed[LINE_START.len()..]).await?;
+    let [.., len_high, len_low] = fixed;
+    let mut addresses = vec![0; usize::from(u16::from_be_bytes([len_high, len_low]))];
+    stream.read_exact(&mut addresses).await?;
+    parse_binary(&fixed, &addresses)
+        .ok_or_else(|| invalid_data("its PROXY header of version 2 is malformed"))
 }
 
-fn invalid(text: &str) -> io::Error {
+fn invalid_data(text: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, text)
 }
 
-fn parse_line(line: &[u8]) -> Option<Option<Ends>> {
+/// Parses what follows `PROXY ` in a header of version 1. `None` if it is malformed.
+fn parse_line(line: &[u8]) -> Option<Header> {
     let line = std::str::from_utf8(line).ok()?.strip_suffix("\r\n")?;
-    let end = |ip: &str, port: &str| Some(SocketAddr::new(ip.parse().ok()?, port.parse().ok()?));
-    match line.split(' ').collect::<Vec<_>>()[..] {
-        ["UNKNOWN", ..] => Some(None),
-        ["TCP4" | "TCP6", from, to, from_port, to_port] => {
-            Some(Some((end(from, from_port)?, end(to, to_port)?)))
+    let words: Vec<&str> = line.split(' ').collect();
+    match words[..] {
+        ["UNKNOWN", ..] => Some(Header::WithoutAddresses),
+        ["TCP4" | "TCP6", from_ip, to_ip, from_port, to_port] => {
+            let from = SocketAddr::new(from_ip.parse().ok()?, from_port.parse().ok()?);
+            let to = SocketAddr::new(to_ip.parse().ok()?, to_port.parse().ok()?);
+            Some(Header::Forwarded((from, to)))
         }
         _ => None,
     }
 }
 
-fn parse_binary(head: &[u8; 16], rest: &[u8]) -> Option<Option<Ends>> {
-    // The version and the command, then the address family and the transport.
-    match (head.starts_with(SIGNATURE), head[12], head[13]) {
-        (true, 0x21, 0x11) => ends::<4>(rest).map(Some),
-        (true, 0x21, 0x21) => ends::<16>(rest).map(Some),
-        (true, 0x20 | 0x21, _) => Some(None),
+/// Parses a header of version 2 from its fixed part and the bytes after it. `None` if it is
+/// malformed.
+fn parse_binary(fixed: &[u8; FIXED_LEN], addresses: &[u8]) -> Option<Header> {
+    if !fixed.starts_with(SIGNATURE) {
+        return None;
+    }
+    let [.., command, transport, _len_high, _len_low] = *fixed;
+    match (command, transport) {
+        (COMMAND_PROXY, TCP_OVER_IPV4) => parse_addresses::<4>(addresses).map(Header::Forwarded),
+        (COMMAND_PROXY, TCP_OVER_IPV6) => parse_addresses::<16>(addresses).map(Header::Forwarded),
+        (COMMAND_LOCAL | COMMAND_PROXY, _) => Some(Header::WithoutAddresses),
         _ => None,
     }
 }
 
-/// Reads two addresses of `N` bytes and two ports. Ignores the optional fields after them.
-fn ends<const N: usize>(bytes: &[u8]) -> Option<Ends>
+/// Reads two IP addresses of `N` bytes and two ports. Ignores the optional fields after them.
+fn parse_addresses<const N: usize>(bytes: &[u8]) -> Option<Ends>
 where
     IpAddr: From<[u8; N]>,
 {
-    let (from, rest) = bytes.split_first_chunk::<N>()?;
-    let (to, rest) = rest.split_first_chunk::<N>()?;
-    let (from_port, rest) = rest.split_first_chunk()?;
-    let end =
-        |ip: &[u8; N], port: &[u8; 2]| SocketAddr::new((*ip).into(), u16::from_be_bytes(*port));
-    Some((end(from, from_port), end(to, rest.first_chunk()?)))
+    let (from_ip, bytes) = bytes.split_first_chunk::<N>()?;
+    let (to_ip, bytes) = bytes.split_first_chunk::<N>()?;
+    let (from_port, bytes) = bytes.split_first_chunk()?;
+    let to_port = bytes.first_chunk()?;
+
+    let from = SocketAddr::new((*from_ip).into(), u16::from_be_bytes(*from_port));
+    let to = SocketAddr::new((*to_ip).into(), u16::from_be_bytes(*to_port));
+    Some((from, to))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use warren_session::session::Session;
 use warren_session::session::describe::ConnectionInfo;
 
 /// Maximum number of slices in one vectored write.
-pub(super) const SLICES: usize = 64;
+pub(super) const SLICES_MAX: usize = 64;
 /// The most consecutive reads of a layer that yield no data. The second one finds the socket empty,
 /// unless it is flooded.
 pub(super) const EMPTY_READS_MAX: usize = 2;
@@ -24,15 +24,25 @@ pub trait Layer {
     /// Reads from below, and appends all that it can decode to `input`: nothing wakes the
     /// connection for bytes that a layer holds back. Returns how many bytes it has appended; 0 at
     /// the end of the input.
+    ///
+    /// # Errors
+    /// `WouldBlock` if there is nothing to append yet. Any other error ends the input, except for
+    /// `Interrupted`.
     fn read(&mut self, below: Stack<'_>, input: &mut BytesMut) -> io::Result<usize>;
 
-    /// Writes its own pending bytes and a first part of `output`, which may be empty. Returns the
-    /// length of that part only when the operating system has all of its encoding, because a
-    /// delivery counts as sent by these bytes. Until then, each call has an output that begins with
-    /// the same bytes. Returns 0 if neither it nor a layer below has anything to write.
+    /// Writes the layer's own pending bytes and a first part of `output`, which may be empty.
+    /// Returns the length of that part only when the operating system has all of its encoding,
+    /// because a delivery counts as sent by these bytes. Until then, each call has an output that
+    /// begins with the same bytes. Returns 0 if neither this layer nor one below has anything to
+    /// write.
+    ///
+    /// # Errors
+    /// `WouldBlock` if the socket is full. Any other error ends the output, except for
+    /// `Interrupted`.
     fn write(&mut self, below: Stack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize>;
 
-    /// Says goodbye to the client, if the socket accepts that at once.
+    /// Sends the layer's closing message, such as TLS's `close_notify`, if the socket accepts it at
+    /// once.
     fn close(&mut self, below: Stack<'_>);
 
     /// Prepares the session of a new connection.
@@ -41,38 +51,53 @@ pub trait Layer {
     /// Tells the session what the layer has learned from its reads.
     fn report(&mut self, _session: &mut Session) {}
 
-    /// Adds to the connection's listing.
+    /// Adds what the layer knows to the connection's entry in listings.
     fn describe(&self, _connection: &mut ConnectionInfo) {}
 }
 
 /// Makes a layer for a new connection.
 pub type NewLayer = Box<dyn Fn() -> io::Result<Box<dyn Layer>> + Send + Sync>;
 
-/// A socket and some layers on it, the lowest first.
-pub struct Stack<'a>(
-    pub(super) &'a TcpStream,
-    pub(super) &'a mut [Box<dyn Layer>],
-);
+/// A socket and some layers on it. A layer gets the part of the stack that is below it.
+pub struct Stack<'a> {
+    socket: &'a TcpStream,
+    /// The lowest layer is first.
+    layers: &'a mut [Box<dyn Layer>],
+}
 
-impl Stack<'_> {
-    /// As [`Layer::read`]. The bare socket makes room for `len` bytes, and reads at most `len_max`.
-    pub fn read(&mut self, input: &mut BytesMut, len: usize, len_max: usize) -> io::Result<usize> {
-        if let Some((top, below)) = self.1.split_last_mut() {
-            return top.read(Stack(self.0, below), input);
-        }
-        input.reserve(len);
-        self.0.try_read_buf(&mut input.limit(len_max))
+impl<'a> Stack<'a> {
+    pub(super) fn new(socket: &'a TcpStream, layers: &'a mut [Box<dyn Layer>]) -> Self {
+        Self { socket, layers }
     }
 
-    /// As [`Layer::write`].
+    /// Reads through the top layer into `input`, and returns the number of new bytes; 0 at the end
+    /// of the input. Without layers, makes room for `len` bytes and reads at most `len_max`.
+    ///
+    /// # Errors
+    /// `WouldBlock` if nothing has arrived, or the error of the socket or a layer.
+    pub fn read(&mut self, input: &mut BytesMut, len: usize, len_max: usize) -> io::Result<usize> {
+        if let Some((top, below)) = self.layers.split_last_mut() {
+            return top.read(Stack::new(self.socket, below), input);
+        }
+        input.reserve(len);
+        self.socket.try_read_buf(&mut input.limit(len_max))
+    }
+
+    /// Writes a first part of `output` through the top layer, and returns its length, by the rules
+    /// of [`Layer::write`].
+    ///
+    /// # Errors
+    /// `WouldBlock` if the socket is full, or the error of the socket or a layer.
     pub fn write(&mut self, output: &[IoSlice<'_>]) -> io::Result<usize> {
-        match self.1.split_last_mut() {
-            Some((top, below)) => top.write(Stack(self.0, below), output),
-            None if output.is_empty() => Ok(0),
-            None => match self.0.try_write_vectored(output)? {
-                0 => Err(io::ErrorKind::WriteZero.into()),
-                written => Ok(written),
-            },
+        if let Some((top, below)) = self.layers.split_last_mut() {
+            return top.write(Stack::new(self.socket, below), output);
+        }
+        if output.is_empty() {
+            return Ok(0);
+        }
+        match self.socket.try_write_vectored(output)? {
+            0 => Err(io::ErrorKind::WriteZero.into()),
+            written => Ok(written),
         }
     }
 }
@@ -84,33 +109,49 @@ pub(super) struct Layered {
 }
 
 impl Layered {
-    /// What the runtime knows of the socket's input; `None` if a read has found it empty since the
-    /// last arrival.
+    /// The socket's read readiness as the runtime knows it, without waiting. `None` if nothing has
+    /// arrived since a read last found the socket empty.
     pub(super) fn readiness(&self) -> Option<io::Result<Ready>> {
         self.stream.ready(Interest::READABLE).now_or_never()
     }
 
+    /// Reads through all layers into `input`, with the arguments and results of [`Stack::read`].
     pub(super) fn read(
         &mut self,
         input: &mut BytesMut,
         len: usize,
         len_max: usize,
     ) -> io::Result<usize> {
-        Stack(&self.stream, &mut self.layers).read(input, len, len_max)
+        Stack::new(&self.stream, &mut self.layers).read(input, len, len_max)
     }
 
+    /// Writes a first part of `output` through all layers, and returns its length.
     pub(super) fn write(&mut self, output: &Output) -> io::Result<usize> {
-        let mut slices = [IoSlice::new(&[]); SLICES];
+        let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let count = output.chunks(&mut slices);
-        Stack(&self.stream, &mut self.layers).write(&slices[..count])
+        Stack::new(&self.stream, &mut self.layers).write(&slices[..count])
     }
 
     /// Closes the layers from the top down.
     pub(super) fn close(&mut self) {
-        let mut open = &mut self.layers[..];
-        while let Some((top, below)) = open.split_last_mut() {
-            top.close(Stack(&self.stream, below));
-            open = below;
+        let mut open_layers = &mut self.layers[..];
+        while let Some((top, below)) = open_layers.split_last_mut() {
+            top.close(Stack::new(&self.stream, below));
+            open_layers = below;
         }
     }
+
+    /// Closes the sending half of the TCP connection.
+    pub(super) fn shut_down_output(&self) {
+        // This fails if the client is gone, which the next read reports.
+        let _ = socket2::SockRef::from(&*self.stream).shutdown(std::net::Shutdown::Write);
+    }
+}
+
+/// Whether a read or write that has failed with `error` can be tried again.
+pub(super) fn is_transient(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+    )
 }

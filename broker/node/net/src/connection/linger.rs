@@ -8,19 +8,18 @@
 //!
 //! The connection's actor has stopped by then and has released everything else.
 
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::sync::Semaphore;
 
-use super::layer::Layered;
+use super::layer::{Layered, is_transient};
 
-/// After this time the node closes the socket itself. It is shorter if the node has closed first:
-/// the client may be dead.
-const TIMEOUT: Duration = Duration::from_secs(10);
-const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the node waits for a client that has asked to close the connection.
+const TIMEOUT_AFTER_CLIENT_CLOSE: Duration = Duration::from_secs(10);
+/// How long the node waits if it has closed first. This is shorter, because the client may be dead.
+const TIMEOUT_AFTER_NODE_CLOSE: Duration = Duration::from_secs(1);
 const READ_LEN: usize = 4 << 10;
 
 /// Discards further input until the client closes the TCP connection or the time is up. Without a
@@ -28,34 +27,32 @@ const READ_LEN: usize = 4 << 10;
 pub(super) async fn until_client_closes(
     mut socket: Layered,
     lingering: Arc<Semaphore>,
-    by_client: bool,
+    is_closed_by_client: bool,
 ) {
-    if !by_client {
+    if !is_closed_by_client {
         socket.close();
         socket.layers.clear();
-        // It fails if the client is gone.
-        drop(socket2::SockRef::from(&*socket.stream).shutdown(std::net::Shutdown::Write));
+        socket.shut_down_output();
     }
+
     if let Ok(_permit) = lingering.try_acquire() {
+        let timeout = if is_closed_by_client {
+            TIMEOUT_AFTER_CLIENT_CLOSE
+        } else {
+            TIMEOUT_AFTER_NODE_CLOSE
+        };
         // The socket is closed whether or not the wait timed out.
-        let _elapsed = tokio::time::timeout(
-            if by_client { TIMEOUT } else { FIRST_TIMEOUT },
-            discard(&mut socket),
-        )
-        .await;
+        let _elapsed = tokio::time::timeout(timeout, discard_input(&mut socket)).await;
     }
     socket.close();
 }
 
-async fn discard(socket: &mut Layered) {
+/// Reads and drops the input until it ends or fails.
+async fn discard_input(socket: &mut Layered) {
     while socket.stream.readable().await.is_ok() {
         match socket.read(&mut BytesMut::new(), READ_LEN, READ_LEN) {
             Ok(0) => return,
-            Err(error)
-                if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) =>
-            {
-                return;
-            }
+            Err(error) if !is_transient(&error) => return,
             // A client that keeps sending must not block the thread's other connections, even if a
             // layer drops it all.
             _ => tokio::task::yield_now().await,

@@ -1,10 +1,11 @@
 //! The client connections of this node, for listings, closing and notifications.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use actix::prelude::*;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::time::{Instant, sleep};
 use warren_directory::alarms::ActiveAlarms;
@@ -18,8 +19,8 @@ use super::{AlarmsChanged, ConnectionActor, Describe};
 
 /// A connection that does not answer within this time is missing in the listing.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// So many connections are asked at a time, so that the queues on their threads do not wait behind
-/// a whole fleet.
+/// The number of connections that are asked for their state at a time, so that the queues on their
+/// threads do not wait behind all of them.
 const DESCRIBED_AT_ONCE: usize = 2_048;
 /// How often a node that stops checks whether its connections have ended.
 const CLOSE_POLL: Duration = Duration::from_millis(20);
@@ -27,11 +28,12 @@ const CLOSE_POLL: Duration = Duration::from_millis(20);
 /// The client connections of all listeners. Clones share the same registry.
 #[derive(Clone, Default)]
 pub struct Registry {
+    /// The connections' actors, by session id.
     connections: Arc<Mutex<FxHashMap<u64, Addr<ConnectionActor>>>>,
-    /// Has a weak reference for each socket of the node's connections. A relayed connection has two
-    /// sockets.
+    /// Counts the sockets of all the node's connections: each one holds a weak reference. A relayed
+    /// connection has two sockets.
     all_sockets: Arc<()>,
-    /// The same for the connections of one [`Service`](super::Service).
+    /// Counts the sockets of one [`Service`](super::Service)'s connections, by weak references.
     own_sockets: Arc<()>,
 }
 
@@ -39,7 +41,7 @@ pub struct Registry {
 pub(crate) type CountedSocket = [Weak<()>; 2];
 
 impl Registry {
-    /// The same registry for another service, whose sockets are counted apart.
+    /// Returns a handle to this registry for another service, whose sockets are counted separately.
     pub fn with_own_count(&self) -> Self {
         Self {
             own_sockets: Arc::default(),
@@ -47,23 +49,17 @@ impl Registry {
         }
     }
 
-    fn connections(&self) -> MutexGuard<'_, FxHashMap<u64, Addr<ConnectionActor>>> {
-        self.connections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn insert(&self, session: SessionId, connection: Addr<ConnectionActor>) {
-        self.connections().insert(session.id, connection);
+        self.connections.lock().insert(session.id, connection);
     }
 
     pub(super) fn remove(&self, session: SessionId) {
-        self.connections().remove(&session.id);
+        self.connections.lock().remove(&session.id);
     }
 
     /// The number of connections, including those that are closing.
     pub fn len(&self) -> usize {
-        self.connections().len()
+        self.connections.lock().len()
     }
 
     /// The number of sockets that this service's connections have.
@@ -76,18 +72,19 @@ impl Registry {
         Arc::weak_count(&self.all_sockets)
     }
 
+    /// Counts a new socket for the node and for this service, until the result is dropped.
     pub(crate) fn count_socket(&self) -> CountedSocket {
         [&self.all_sockets, &self.own_sockets].map(Arc::downgrade)
     }
 
     /// Whether there are no connections.
     pub fn is_empty(&self) -> bool {
-        self.connections().is_empty()
+        self.connections.lock().is_empty()
     }
 
     /// The session ids of all connections, in order.
     pub fn sessions(&self) -> Vec<u64> {
-        let mut sessions: Vec<u64> = self.connections().keys().copied().collect();
+        let mut sessions: Vec<u64> = self.connections.lock().keys().copied().collect();
         sessions.sort_unstable();
         sessions
     }
@@ -97,28 +94,28 @@ impl Registry {
         self.describe_some(self.sessions()).await
     }
 
-    /// The state of those of these sessions' connections that exist.
+    /// The state of the connections with these session ids. One that does not exist or does not
+    /// answer in time is left out.
     pub async fn describe_some(&self, sessions: Vec<u64>) -> Vec<ConnectionInfo> {
-        let mut described = Vec::with_capacity(sessions.len());
-        for part in sessions.chunks(DESCRIBED_AT_ONCE) {
-            let connections = part
+        let mut descriptions = Vec::with_capacity(sessions.len());
+        for batch in sessions.chunks(DESCRIBED_AT_ONCE) {
+            let requests = batch
                 .iter()
-                .filter_map(|session| self.connections().get(session).cloned());
-            let asked =
-                connections.map(|connection| connection.send(Describe).timeout(DESCRIBE_TIMEOUT));
-            described.extend(
-                join_all(asked)
-                    .await
-                    .into_iter()
-                    .filter_map(|one| one.ok().flatten()),
-            );
+                .filter_map(|session| self.address_of(*session))
+                .map(|connection| connection.send(Describe).timeout(DESCRIBE_TIMEOUT));
+            let answers = join_all(requests).await;
+            descriptions.extend(answers.into_iter().filter_map(Result::ok).flatten());
         }
-        described
+        descriptions
+    }
+
+    fn address_of(&self, session: u64) -> Option<Addr<ConnectionActor>> {
+        self.connections.lock().get(&session).cloned()
     }
 
     /// Closes a connection. Returns false if it does not exist.
     pub fn close(&self, session: u64, reason: &str) -> bool {
-        let Some(connection) = self.connections().get(&session).cloned() else {
+        let Some(connection) = self.address_of(session) else {
             return false;
         };
         mailbox::force_send_to(
@@ -139,42 +136,43 @@ impl Registry {
 
     /// Tells all connections that the cluster's alarms have changed.
     pub fn set_alarms(&self, active: ActiveAlarms) {
-        let connections: Vec<_> = self.connections().values().cloned().collect();
+        let connections: Vec<_> = self.connections.lock().values().cloned().collect();
         for connection in connections {
             // The mailbox bound can be ignored: alarms change at most once a second.
             mailbox::force_send_to(&connection, AlarmsChanged(active));
         }
     }
 
-    /// Closes the connections, and waits up to `within` for their end. A node that only `drains`
-    /// keeps those whose client has the property `ignore-maintenance`.
-    pub async fn close_all(&self, drains: bool, within: Duration) {
-        let mut closing = self.connections().clone();
-        if drains {
+    /// Closes the connections, and waits up to `within` for their end. If the node only drains for
+    /// maintenance (`is_draining`), clients with the property `ignore-maintenance` stay connected.
+    pub async fn close_all(&self, is_draining: bool, within: Duration) {
+        let mut closing = self.connections.lock().clone();
+        if is_draining {
             for connection in self.describe().await {
-                if connection.client_properties.get("ignore-maintenance")
-                    == Some(&Value::Bool(true))
-                {
+                let ignores_maintenance = connection.client_properties.get("ignore-maintenance");
+                if ignores_maintenance == Some(&Value::Bool(true)) {
                     closing.remove(&connection.session.id);
                 }
             }
         }
+
         for session in closing.keys() {
-            let connection = self.connections().get(session).cloned();
-            if let Some(connection) = connection {
+            if let Some(connection) = self.address_of(*session) {
                 mailbox::force_send_to(&connection, SessionEvent::Shutdown);
             }
         }
-        let until = Instant::now() + within;
+
+        let deadline = Instant::now() + within;
         loop {
-            closing.retain(|session, _| self.connections().contains_key(session));
-            match closing.len() {
-                0 => return,
-                left if Instant::now() >= until => {
-                    return tracing::warn!(left, "connections did not end in time");
-                }
-                _ => sleep(CLOSE_POLL).await,
+            closing.retain(|session, _| self.connections.lock().contains_key(session));
+            if closing.is_empty() {
+                return;
             }
+            if Instant::now() >= deadline {
+                tracing::warn!(left = closing.len(), "connections did not end in time");
+                return;
+            }
+            sleep(CLOSE_POLL).await;
         }
     }
 }

@@ -14,12 +14,14 @@ use warren_model::output::Output;
 use warren_session::session::describe::ConnectionInfo;
 use warren_session::session::{Drive as _, End, Phase, Refusal};
 
-use super::layer::Layered;
+use super::layer::{Layered, is_transient};
+use super::registry::CountedSocket;
 use super::{ConnectionActor, READ_MIN};
 
 /// Connects clients to the broker that still has their vhost.
 pub trait Relay: Send + Sync {
-    /// Logs in there as the client. `password` is `None` after a login by certificate.
+    /// Connects to the other broker, and logs in there as the client. `password` is `None` after a
+    /// login by certificate.
     fn dial(
         &self,
         client: ConnectionInfo,
@@ -27,60 +29,72 @@ pub trait Relay: Send + Sync {
     ) -> LocalBoxFuture<'static, Result<Dialed, Refusal>>;
 }
 
-/// Tells a client that its vhost is open, and relays until either end closes. It gets the client's
-/// socket, the input that was read ahead, and a signal to close both ends, with the reason.
+/// The function that runs a relay after a successful [`Relay::dial`]. It tells the client that its
+/// vhost is open, and relays until either end closes. Its arguments are the client's socket, the
+/// input that was read ahead, and a signal to close both ends, which carries the reason.
 pub type Dialed =
     Box<dyn FnOnce(Socket, BytesMut, oneshot::Receiver<String>) -> LocalBoxFuture<'static, ()>>;
 
 /// A client's socket, with its layers. A read or write that is cancelled loses nothing.
-pub struct Socket(RefCell<Layered>);
+pub struct Socket {
+    layered: RefCell<Layered>,
+}
 
+/// How far a connection's relay has come.
 #[derive(Default)]
 pub(super) enum State {
+    /// The connection is not relayed.
     #[default]
     None,
+    /// The node is connecting to the other broker.
     Dialing,
+    /// The relay has the socket. It stops when a reason is sent here.
     Running(oneshot::Sender<String>),
 }
 
 impl Socket {
-    /// Returns 0 at the end of the input.
+    /// Waits for input and appends it to `input`. Returns the number of new bytes; 0 at the end of
+    /// the input.
+    ///
+    /// # Errors
+    /// Fails if the socket or one of its layers fails.
     pub async fn read(&self, input: &mut BytesMut) -> io::Result<usize> {
-        self.when(Interest::READABLE, || {
-            self.0.borrow_mut().read(input, READ_MIN, usize::MAX)
-        })
-        .await
+        let read = || self.layered.borrow_mut().read(input, READ_MIN, usize::MAX);
+        self.retry_when_ready(Interest::READABLE, read).await
     }
 
-    /// Writes a part of `output`, which must not be empty, and removes it.
+    /// Writes a first part of `output`, which must not be empty, and removes that part from it.
+    ///
+    /// # Errors
+    /// Fails if the socket or one of its layers fails.
     pub async fn write(&self, output: &mut Output) -> io::Result<()> {
-        let written = self.when(Interest::WRITABLE, || self.0.borrow_mut().write(output));
-        written.await.map(|written| output.advance(written))
+        let write = || self.layered.borrow_mut().write(output);
+        let written = self.retry_when_ready(Interest::WRITABLE, write).await?;
+        output.advance(written);
+        Ok(())
     }
 
     /// Tells the client that no more output follows.
     pub fn shut_down(&self) {
-        self.0.borrow_mut().close();
-        // This fails if the client is gone, which the next read reports.
-        drop(socket2::SockRef::from(&*self.0.borrow().stream).shutdown(std::net::Shutdown::Write));
+        let mut layered = self.layered.borrow_mut();
+        layered.close();
+        layered.shut_down_output();
     }
 
-    async fn when(
+    /// Calls `attempt` whenever the socket is ready for `interest`, until it succeeds or fails for
+    /// good.
+    async fn retry_when_ready(
         &self,
         interest: Interest,
         mut attempt: impl FnMut() -> io::Result<usize>,
     ) -> io::Result<usize> {
-        let stream = Rc::clone(&self.0.borrow().stream);
+        let stream = Rc::clone(&self.layered.borrow().stream);
         loop {
             // A socket that is always ready must not keep the thread.
             tokio::task::consume_budget().await;
             stream.ready(interest).await?;
             match attempt() {
-                Err(error)
-                    if matches!(
-                        error.kind(),
-                        io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
-                    ) => {}
+                Err(error) if is_transient(&error) => {}
                 result => return result,
             }
         }
@@ -94,44 +108,68 @@ impl Drop for Socket {
 }
 
 impl ConnectionActor {
-    /// Starts or stops the relay, as the session's phase says.
-    pub(super) fn follow_relay(&mut self, context: &mut Context<Self>) {
+    /// Stops the relay if the session asks for that, or dials the other broker once the session is
+    /// ready to be relayed.
+    pub(super) fn update_relay(&mut self, context: &mut Context<Self>) {
         let session = self.core.session_mut();
-        if let Some(reason) = session.relay_end.take()
-            && let State::Running(stop_tx) = std::mem::take(&mut self.relay)
-        {
-            // The relay may have ended by itself.
-            drop(stop_tx.send(reason));
+        if let Some(reason) = session.relay_end.take() {
+            let state = std::mem::take(&mut self.relay);
+            if let State::Running(stop_tx) = state {
+                // The relay may have ended by itself.
+                let _ = stop_tx.send(reason);
+            }
         }
-        if session.phase() != Phase::Dialing
-            || !session.output().is_empty()
-            || !matches!(self.relay, State::None)
-        {
+
+        let is_ready_to_dial = session.phase() == Phase::Dialing && session.output().is_empty();
+        if !is_ready_to_dial || !matches!(self.relay, State::None) {
             return;
         }
+
         self.relay = State::Dialing;
         let password = session.password();
-        let counted = self.port.service.connections.count_socket();
-        let dialed = self.port.service.relay.dial(self.core.describe(), password);
-        context.spawn(dialed.into_actor(self).map(|dialed, actor, context| {
-            actor.relay = State::None;
-            actor.act(context, |session| {
-                session.on_dialed(dialed.as_ref().map(drop).map_err(Refusal::clone))
-            });
-            if let Ok(run) = dialed
-                && actor.core.session().phase() == Phase::Relayed
-                && let Some(socket) = actor.socket.take()
-            {
-                actor.gate.end();
-                let (stop_tx, stop_rx) = oneshot::channel();
-                actor.relay = State::Running(stop_tx);
-                let socket = Socket(RefCell::new(socket));
-                let relay = actix_rt::spawn(run(socket, std::mem::take(&mut actor.input), stop_rx));
-                context.spawn(relay.into_actor(actor).map(|_, actor, context| {
-                    drop(counted);
-                    actor.act(context, |session| session.end(End::HangUp));
-                }));
-            }
+        let second_socket = self.port.service.connections.count_socket();
+        let dial = self.port.service.relay.dial(self.core.describe(), password);
+        context.spawn(dial.into_actor(self).map(|result, actor, context| {
+            actor.on_dialed(result, second_socket, context);
+        }));
+    }
+
+    /// Tells the session the result of the dial, and hands the client's socket to the relay if both
+    /// agree. `second_socket` counts the socket to the other broker until the relay ends.
+    fn on_dialed(
+        &mut self,
+        result: Result<Dialed, Refusal>,
+        second_socket: CountedSocket,
+        context: &mut Context<Self>,
+    ) {
+        self.relay = State::None;
+        let outcome = match &result {
+            Ok(_) => Ok(()),
+            Err(refusal) => Err(refusal.clone()),
+        };
+        self.tell_session(context, |session| session.on_dialed(outcome));
+
+        let Ok(run_relay) = result else {
+            return;
+        };
+        if self.core.session().phase() != Phase::Relayed {
+            return;
+        }
+        let Some(layered) = self.socket.take() else {
+            return;
+        };
+
+        self.gate.end();
+        let (stop_tx, stop_rx) = oneshot::channel();
+        self.relay = State::Running(stop_tx);
+        let socket = Socket {
+            layered: RefCell::new(layered),
+        };
+        let read_ahead = std::mem::take(&mut self.input);
+        let relay = actix_rt::spawn(run_relay(socket, read_ahead, stop_rx));
+        context.spawn(relay.into_actor(self).map(|_, actor, context| {
+            drop(second_socket);
+            actor.tell_session(context, |session| session.end(End::HangUp));
         }));
     }
 }

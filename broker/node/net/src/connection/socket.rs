@@ -22,6 +22,7 @@ pub(super) struct Gate {
     /// The connection read so much in its last turn that it must wait in line with the other busy
     /// connections.
     is_busy: Cell<bool>,
+    /// Wakes the [`Readiness`] stream, if that waits.
     waker: RefCell<Option<Waker>>,
 }
 
@@ -44,10 +45,9 @@ impl Gate {
     /// Sets whether the connection needs another turn without new input. Other connections get
     /// their turns first.
     pub(super) fn set_has_work(&self, has_work: bool) {
-        if self.has_work.replace(has_work) != has_work
-            && let Some(waker) = self.waker.take()
-        {
-            waker.wake();
+        let had_work = self.has_work.replace(has_work);
+        if has_work != had_work {
+            self.wake();
         }
     }
 
@@ -63,9 +63,14 @@ impl Gate {
     }
 
     fn set(&self, state: State) {
-        if self.state.replace(state) != state
-            && let Some(waker) = self.waker.take()
-        {
+        let previous = self.state.replace(state);
+        if state != previous {
+            self.wake();
+        }
+    }
+
+    fn wake(&self) {
+        if let Some(waker) = self.waker.take() {
             waker.wake();
         }
     }
@@ -76,7 +81,7 @@ pub(super) struct Readiness {
     socket: Rc<TcpStream>,
     gate: Rc<Gate>,
     /// Whether the last poll returned an item.
-    yielded: bool,
+    has_just_yielded: bool,
     /// Completes when the next item may be returned.
     next_turn: Option<LocalBoxFuture<'static, ()>>,
 }
@@ -98,7 +103,7 @@ impl Readiness {
         Self {
             socket,
             gate,
-            yielded: false,
+            has_just_yielded: false,
             next_turn: None,
         }
     }
@@ -121,23 +126,25 @@ impl Stream for Readiness {
             }
             State::Ended => return Poll::Ready(None),
         }
+
         if self.next_turn.is_none() {
             // A socket error counts as readiness here, because the next read reports it.
             if !has_work && self.socket.poll_read_ready(context).is_pending() {
-                self.yielded = false;
+                self.has_just_yielded = false;
                 self.gate.waker.replace(Some(context.waker().clone()));
                 return Poll::Pending;
             }
             let is_busy = has_work || self.gate.is_busy.get();
-            if self.yielded || is_busy {
+            if self.has_just_yielded || is_busy {
                 self.next_turn = Some(Box::pin(wait_for_turn(is_busy)));
             }
         }
+
         if let Some(next_turn) = &mut self.next_turn {
             ready!(next_turn.as_mut().poll(context));
             self.next_turn = None;
         }
-        self.yielded = true;
+        self.has_just_yielded = true;
         Poll::Ready(Some(()))
     }
 }

@@ -25,7 +25,8 @@ thread_local! {
     /// Buffer for encrypted input. Shared by all connections of a thread, since it is only used
     /// during one read.
     static ENCRYPTED: RefCell<BytesMut> = RefCell::default();
-    /// The same for plaintext, during one read or write.
+    /// Buffer for plaintext. Shared by all connections of a thread, since it is only used during
+    /// one read or write.
     static PLAIN: RefCell<Vec<u8>> = RefCell::new(vec![0; PART_LEN]);
 }
 
@@ -43,7 +44,7 @@ struct Tls {
     has_reported: bool,
 }
 
-/// The layer for a listener with these credentials.
+/// Returns the factory of TLS layers for a listener with these credentials.
 pub fn layer(credentials: Credentials) -> NewLayer {
     Box::new(move || Ok(Box::new(Tls::new(&credentials)?)))
 }
@@ -54,14 +55,17 @@ impl Layer for Tls {
             if self.is_closed {
                 return Ok(0);
             }
-            ENCRYPTED.with_borrow_mut(BytesMut::clear);
-            let read =
-                ENCRYPTED.with_borrow_mut(|encrypted| below.read(encrypted, PART_LEN, PART_LEN))?;
-            self.is_closed = read == 0;
-            self.session.get_mut().unread = 0..read;
-            let decrypted = PLAIN.with_borrow_mut(|plain| self.decrypt(plain, input))?;
-            if decrypted > 0 {
-                return Ok(decrypted);
+
+            let received_len = ENCRYPTED.with_borrow_mut(|encrypted| {
+                encrypted.clear();
+                below.read(encrypted, PART_LEN, PART_LEN)
+            })?;
+            self.is_closed = received_len == 0;
+            self.session.get_mut().unread = 0..received_len;
+
+            let decrypted_len = PLAIN.with_borrow_mut(|plain| self.decrypt(plain, input))?;
+            if decrypted_len > 0 {
+                return Ok(decrypted_len);
             }
         }
         // The socket may have more input, which is read in the next turn.
@@ -70,19 +74,7 @@ impl Layer for Tls {
 
     fn write(&mut self, below: Stack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize> {
         if self.encrypted_len == 0 && self.is_established && !output.is_empty() {
-            self.encrypted_len = PLAIN.with_borrow_mut(|plain| {
-                // OpenSSL makes at least one record for each write, so the slices are joined first.
-                let len = plain.as_mut_slice().write_vectored(output)?;
-                // Records add far less than a sixteenth, so the buffer is not copied for each of
-                // them.
-                self.session.get_mut().unsent.reserve(len + len / 16);
-                // No error here must pass for `WouldBlock`, because waiting for the socket would
-                // not help.
-                self.session
-                    .write_all(&plain[..len])
-                    .map(|()| len)
-                    .map_err(io::Error::other)
-            })?;
+            self.encrypted_len = PLAIN.with_borrow_mut(|plain| self.encrypt(plain, output))?;
         }
         self.flush(below)?;
         Ok(std::mem::take(&mut self.encrypted_len))
@@ -119,30 +111,62 @@ impl Tls {
         })
     }
 
-    /// Consumes all ciphertext that was read. OpenSSL keeps an incomplete record.
+    /// Encrypts as much of `output` as fits into the scratch buffer `plain`, and returns the length
+    /// of that part. The ciphertext waits for [`Tls::flush`].
+    fn encrypt(&mut self, plain: &mut [u8], output: &[IoSlice<'_>]) -> io::Result<usize> {
+        // OpenSSL makes at least one record for each write, so the slices are joined first.
+        let len = (&mut *plain).write_vectored(output)?;
+
+        // Records add far less than a sixteenth, so the buffer is not copied for each of them.
+        self.session.get_mut().unsent.reserve(len + len / 16);
+
+        // No error here must pass for `WouldBlock`, because waiting for the socket would not help.
+        self.session
+            .write_all(&plain[..len])
+            .map_err(io::Error::other)?;
+        Ok(len)
+    }
+
+    /// Consumes all ciphertext that was read, and appends its plaintext to `input` through the
+    /// scratch buffer `plain`. Returns the number of appended bytes. OpenSSL keeps an incomplete
+    /// record.
     fn decrypt(&mut self, plain: &mut [u8], input: &mut BytesMut) -> io::Result<usize> {
-        let before = input.len();
+        let len_before = input.len();
+        // OpenSSL also reports it as an error when it has used up the ciphertext.
         let error = loop {
-            let step = match self.is_established {
-                true => self
-                    .session
-                    .ssl_read(plain)
-                    .map(|len| input.extend_from_slice(&plain[..len])),
-                false => self.session.accept().map(|()| clear_errors()),
-            };
-            match step {
-                Ok(()) => self.is_established = true,
-                Err(error) => break error,
+            if let Err(error) = self.decrypt_step(plain, input) {
+                break error;
             }
         };
+
         self.session.get_mut().unread = 0..0;
-        self.is_closed |= error.code() != ErrorCode::WANT_READ;
+        if error.code() != ErrorCode::WANT_READ {
+            self.is_closed = true;
+        }
         match error.code() {
-            ErrorCode::WANT_READ | ErrorCode::ZERO_RETURN => Ok(input.len() - before),
+            ErrorCode::WANT_READ | ErrorCode::ZERO_RETURN => Ok(input.len() - len_before),
             _ => Err(failure(self.session.ssl(), error)),
         }
     }
 
+    /// Continues the handshake or, once that is complete, decrypts one record into `input`.
+    fn decrypt_step(
+        &mut self,
+        plain: &mut [u8],
+        input: &mut BytesMut,
+    ) -> Result<(), openssl::ssl::Error> {
+        if self.is_established {
+            let len = self.session.ssl_read(plain)?;
+            input.extend_from_slice(&plain[..len]);
+        } else {
+            self.session.accept()?;
+            clear_errors();
+            self.is_established = true;
+        }
+        Ok(())
+    }
+
+    /// Writes all waiting ciphertext, or fails with `WouldBlock` when the socket is full.
     fn flush(&mut self, mut below: Stack<'_>) -> io::Result<()> {
         let unsent = &mut self.session.get_mut().unsent;
         while !unsent.is_empty() {
@@ -160,43 +184,55 @@ impl Tls {
             return None;
         }
         self.has_reported = true;
+
         let session = self.session.ssl();
-        let suite = session
+        let iana_name = session
             .current_cipher()
-            .and_then(|suite| suite.standard_name());
-        let [key_exchange, cipher, hash] =
-            names(&suite.unwrap_or_default().to_lowercase()).map(str::to_owned);
+            .and_then(|suite| suite.standard_name())
+            .unwrap_or_default()
+            .to_lowercase();
+        let suite = CipherSuite::parse(&iana_name);
         let peer = session
             .peer_certificate()
             .and_then(|peer| Certificate::parse(&peer.to_der().ok()?));
         Some(TlsInfo {
             protocol: session.version_str().to_lowercase(),
-            key_exchange,
-            cipher,
-            hash,
+            key_exchange: suite.key_exchange.to_owned(),
+            cipher: suite.cipher.to_owned(),
+            hash: suite.mac.to_owned(),
             peer,
         })
     }
 }
 
-/// Key exchange, cipher and MAC in the notation of RabbitMQ's listings, from IANA's name of a suite
-/// in lower case.
-fn names(suite: &str) -> [&str; 3] {
-    let suite = suite.trim_start_matches("tls_");
-    let (key_exchange, rest) = suite.split_once("_with_").unwrap_or(("any", suite));
-    let (cipher, hash) = rest
-        .rsplit_once('_')
-        .filter(|(_, hash)| hash.starts_with("sha"))
-        .unwrap_or((rest, ""));
-    [
-        key_exchange,
-        cipher,
-        if cipher.ends_with("cbc") {
+/// The algorithms of a cipher suite, in the notation of RabbitMQ's listings.
+struct CipherSuite<'a> {
+    key_exchange: &'a str,
+    cipher: &'a str,
+    mac: &'a str,
+}
+
+impl<'a> CipherSuite<'a> {
+    /// Splits IANA's name of a suite, in lower case: `tls_ecdhe_rsa_with_aes_128_cbc_sha256`.
+    fn parse(iana_name: &'a str) -> Self {
+        let name = iana_name.trim_start_matches("tls_");
+        // The suites of TLS 1.3 name no key exchange.
+        let (key_exchange, cipher_and_hash) = name.split_once("_with_").unwrap_or(("any", name));
+        let (cipher, hash) = match cipher_and_hash.rsplit_once('_') {
+            Some((cipher, hash)) if hash.starts_with("sha") => (cipher, hash),
+            _ => (cipher_and_hash, ""),
+        };
+        let mac = if cipher.ends_with("cbc") {
             hash
         } else {
             "aead"
-        },
-    ]
+        };
+        Self {
+            key_exchange,
+            cipher,
+            mac,
+        }
+    }
 }
 
 /// What OpenSSL reads and writes instead of the socket, so that one system call carries several
@@ -205,6 +241,7 @@ fn names(suite: &str) -> [&str; 3] {
 struct Ciphertext {
     /// A range of [`ENCRYPTED`]. Empty except during [`Tls::read`].
     unread: Range<usize>,
+    /// Ciphertext that waits for the socket.
     unsent: BytesMut,
 }
 

@@ -54,7 +54,7 @@ async fn read(
     len: usize,
 ) -> io::Result<()> {
     while input.len() < len {
-        match tls.read(Stack(socket, &mut []), input) {
+        match tls.read(Stack::new(socket, &mut []), input) {
             Ok(0) => return Ok(()),
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -71,7 +71,7 @@ async fn write(socket: &TcpStream, tls: &mut Tls, output: &mut Output) -> io::Re
     loop {
         let mut slices = [IoSlice::new(&[]); 64];
         let count = output.chunks(&mut slices);
-        match tls.write(Stack(socket, &mut []), &slices[..count]) {
+        match tls.write(Stack::new(socket, &mut []), &slices[..count]) {
             Ok(0) => return Ok(()),
             Ok(written) => output.advance(written),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => socket.writable().await?,
@@ -125,7 +125,7 @@ async fn data_is_unchanged_when_writes_are_partial() {
             .await
             .expect("a client");
         assert!(output.is_empty());
-        tls.close(Stack(&socket, &mut []));
+        tls.close(Stack::new(&socket, &mut []));
         drop(socket);
         let (answer, rest) = client.join().expect("no panic");
         assert!(answer == all, "bytes were changed on the way");
@@ -147,7 +147,7 @@ async fn a_close_by_the_client_ends_the_input() {
         .expect("an orderly end");
     assert_eq!(&input[..], b"bye");
     assert_eq!(
-        tls.read(Stack(&socket, &mut []), &mut input)
+        tls.read(Stack::new(&socket, &mut []), &mut input)
             .expect("an end"),
         0,
         "and it stays one"
@@ -170,7 +170,7 @@ async fn input_that_is_not_tls_is_an_error() {
             .expect_err("no TLS");
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         assert!(input.is_empty());
-        tls.close(Stack(&socket, &mut []));
+        tls.close(Stack::new(&socket, &mut []));
         drop(client.join().expect("no panic"));
     }
 }

@@ -7,8 +7,22 @@ use bytes::{BufMut as _, BytesMut};
 /// The longest payload of a control frame, and of any frame with the shortest header.
 const SHORT_LEN_MAX: usize = 125;
 
-/// The bits of a frame's first byte.
+/// The bit of a frame's first byte that marks the last frame of a message.
 pub(super) const FINAL: u8 = 0x80;
+/// The bit of a frame's first byte that the opcodes of all control frames have.
+const CONTROL: u8 = 0x08;
+/// The bit of a frame's second byte that announces a mask. The other bits are the short length.
+const MASKED: u8 = 0x80;
+
+/// The short lengths that announce an extended length of 16 or 64 bits.
+const LEN_IN_16_BITS: u8 = 126;
+const LEN_IN_64_BITS: u8 = 127;
+
+/// The size of a header without extended length and mask.
+const FIXED_HEADER_LEN: usize = 2;
+const MASK_LEN: usize = 4;
+
+// The opcodes, in a frame's first byte.
 pub(super) const CONTINUATION: u8 = 0;
 pub(super) const TEXT: u8 = 1;
 pub(super) const BINARY: u8 = 2;
@@ -16,161 +30,225 @@ pub(super) const CLOSE: u8 = 8;
 pub(super) const PING: u8 = 9;
 pub(super) const PONG: u8 = 10;
 
-/// The status codes of a close frame.
+// The status codes of a close frame.
 pub(super) const NORMAL: u16 = 1000;
 pub(super) const PROTOCOL_ERROR: u16 = 1002;
 pub(super) const UNSUPPORTED_DATA: u16 = 1003;
 
-/// The status of a close frame, and the reason for the log.
-type Fault = (u16, &'static str);
+/// Why a client's frame is not accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Violation {
+    Text,
+    UnexpectedFrame,
+    NotMasked,
+    ControlFrameTooLong,
+}
+
+impl Violation {
+    /// The status code for the close frame.
+    pub(super) fn close_status(self) -> u16 {
+        match self {
+            Self::Text => UNSUPPORTED_DATA,
+            Self::UnexpectedFrame | Self::NotMasked | Self::ControlFrameTooLong => PROTOCOL_ERROR,
+        }
+    }
+
+    /// The explanation for the log.
+    pub(super) fn reason(self) -> &'static str {
+        match self {
+            Self::Text => "a frame has text",
+            Self::UnexpectedFrame => "a frame has an unexpected type or flag",
+            Self::NotMasked => "a frame is not masked",
+            Self::ControlFrameTooLong => "a control frame is too long",
+        }
+    }
+}
 
 /// Reads a client's frames, however their bytes are cut.
 #[derive(Default)]
 pub(super) struct Reader {
     /// An incomplete frame header or control frame.
     pub(super) held: Vec<u8>,
-    /// How much of the current data frame's payload has yet to arrive, and the mask from its next
-    /// byte on.
+    /// How many bytes of the current data frame's payload have yet to arrive.
     unread_len: u64,
-    mask: [u8; 4],
+    /// The current data frame's mask, rotated so that it begins at the payload's next byte.
+    mask: [u8; MASK_LEN],
     /// The last data frame was not the final one of its message.
     is_fragmented: bool,
     /// The payload of the latest ping that has no answer yet. Earlier ones need none.
     pub(super) ping: Option<Vec<u8>>,
+    /// A pong has arrived since this flag was last cleared.
     pub(super) has_pong: bool,
+    /// A close frame has arrived. All later bytes are ignored.
     pub(super) is_closed: bool,
 }
 
 impl Reader {
-    /// Appends the payloads of data frames to `input`, and acts on control frames.
+    /// Appends the payloads of data frames to `input`, and acts on control frames. Text frames are
+    /// a violation unless `accepts_text` is set.
     pub(super) fn read(
         &mut self,
         mut bytes: &[u8],
-        takes_text: bool,
+        accepts_text: bool,
         input: &mut BytesMut,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), Violation> {
         while !bytes.is_empty() && !self.is_closed {
-            if self.unread_len == 0 {
-                let (start, rest) =
-                    bytes.split_at(bytes.len().min(start_len(&self.held)? - self.held.len()));
-                self.held.extend_from_slice(start);
-                bytes = rest;
-                if self.held.len() == start_len(&self.held)? {
-                    self.begin_frame(takes_text)?;
-                    self.held.clear();
-                }
+            let consumed_len = if self.unread_len == 0 {
+                self.read_frame_start(bytes, accepts_text)?
             } else {
-                let (payload, rest) =
-                    bytes.split_at(self.unread_len.min(bytes.len() as u64) as usize);
-                input.extend_from_slice(payload);
-                let start = input.len() - payload.len();
-                unmask(&mut input[start..], self.mask);
-                self.mask.rotate_left(payload.len() % 4);
-                self.unread_len -= payload.len() as u64;
-                bytes = rest;
-            }
+                self.read_payload(bytes, input)
+            };
+            bytes = &bytes[consumed_len..];
         }
         self.held.shrink_to_fit();
         Ok(())
     }
 
+    /// Collects a data frame's header or a whole control frame, and acts on it once it is complete.
+    /// Returns how many of `bytes` it has consumed.
+    fn read_frame_start(&mut self, bytes: &[u8], accepts_text: bool) -> Result<usize, Violation> {
+        let missing_len = frame_start_len(&self.held)? - self.held.len();
+        let len = bytes.len().min(missing_len);
+        self.held.extend_from_slice(&bytes[..len]);
+
+        // The new bytes may show that more are needed.
+        if self.held.len() == frame_start_len(&self.held)? {
+            self.begin_frame(accepts_text)?;
+            self.held.clear();
+        }
+        Ok(len)
+    }
+
+    /// Appends the part of `bytes` that belongs to the current data frame to `input`, unmasked.
+    /// Returns the length of that part.
+    fn read_payload(&mut self, bytes: &[u8], input: &mut BytesMut) -> usize {
+        let len = self.unread_len.min(bytes.len() as u64) as usize;
+        let start = input.len();
+        input.extend_from_slice(&bytes[..len]);
+        unmask(&mut input[start..], self.mask);
+
+        self.mask.rotate_left(len % MASK_LEN);
+        self.unread_len -= len as u64;
+        len
+    }
+
     /// Acts on `held`, which is a data frame's header or a whole control frame.
-    fn begin_frame(&mut self, takes_text: bool) -> Result<(), Fault> {
-        let first = self.held[0];
-        let short_len = self.held[1] & 0x7f;
-        let (long_len, rest) = self.held[2..].split_at_mut(long_len_size(short_len));
-        let (mask, payload) = rest
+    fn begin_frame(&mut self, accepts_text: bool) -> Result<(), Violation> {
+        let is_final = self.held[0] & FINAL != 0;
+        // The reserved bits stay in the opcode, so a frame that has one matches no known opcode.
+        let opcode = self.held[0] & !FINAL;
+        let short_len = self.held[1] & !MASKED;
+        let (extended_len, mask_and_payload) =
+            self.held[FIXED_HEADER_LEN..].split_at_mut(extended_len_size(short_len));
+        let (mask, payload) = mask_and_payload
             .split_first_chunk_mut()
             .expect("the header is complete");
         unmask(payload, *mask);
-        match (first & !FINAL, first & FINAL > 0) {
-            (TEXT, _) if !takes_text => return Err((UNSUPPORTED_DATA, "a frame has text")),
-            (kind @ (TEXT | BINARY | CONTINUATION), is_final)
-                if (kind == CONTINUATION) == self.is_fragmented =>
-            {
-                self.unread_len = payload_len(short_len, long_len);
+
+        match opcode {
+            TEXT if !accepts_text => return Err(Violation::Text),
+            TEXT | BINARY | CONTINUATION => {
+                let is_continuation = opcode == CONTINUATION;
+                if is_continuation != self.is_fragmented {
+                    return Err(Violation::UnexpectedFrame);
+                }
+                self.unread_len = payload_len(short_len, extended_len);
                 self.mask = *mask;
                 self.is_fragmented = !is_final;
             }
-            (PING, true) => self.ping = Some(payload.to_vec()),
-            (PONG, true) => self.has_pong = true,
-            (CLOSE, true) => self.is_closed = true,
-            _ => return Err((PROTOCOL_ERROR, "a frame has an unexpected type or flag")),
+            PING if is_final => self.ping = Some(payload.to_vec()),
+            PONG if is_final => self.has_pong = true,
+            CLOSE if is_final => self.is_closed = true,
+            _ => return Err(Violation::UnexpectedFrame),
         }
         Ok(())
     }
 }
 
-/// How many bytes of a frame must be held before it is acted on, as far as those that are `held`
-/// tell.
-fn start_len(held: &[u8]) -> Result<usize, Fault> {
+/// How many bytes of a frame are needed to act on it: a data frame's header, or a whole control
+/// frame. While `held` has fewer than the frame's first two bytes, the answer is two.
+fn frame_start_len(held: &[u8]) -> Result<usize, Violation> {
     let [first, second, ..] = *held else {
-        return Ok(2);
+        return Ok(FIXED_HEADER_LEN);
     };
-    match (second.checked_sub(0x80), first & CLOSE > 0) {
-        (None, _) => Err((PROTOCOL_ERROR, "a frame is not masked")),
-        (Some(len), false) => Ok(2 + long_len_size(len) + 4),
-        (Some(len), true) if usize::from(len) <= SHORT_LEN_MAX => Ok(2 + 4 + usize::from(len)),
-        (Some(_), true) => Err((PROTOCOL_ERROR, "a control frame is too long")),
+    if second & MASKED == 0 {
+        return Err(Violation::NotMasked);
     }
+
+    let short_len = second & !MASKED;
+    let is_data_frame = first & CONTROL == 0;
+    if is_data_frame {
+        return Ok(FIXED_HEADER_LEN + extended_len_size(short_len) + MASK_LEN);
+    }
+    if usize::from(short_len) > SHORT_LEN_MAX {
+        return Err(Violation::ControlFrameTooLong);
+    }
+    Ok(FIXED_HEADER_LEN + MASK_LEN + usize::from(short_len))
 }
 
-/// The size of the length that follows a header's 7-bit length.
-fn long_len_size(short_len: u8) -> usize {
+/// The size in bytes of the extended length that follows a header's 7-bit length.
+fn extended_len_size(short_len: u8) -> usize {
     match short_len {
-        126 => 2,
-        127 => 8,
+        LEN_IN_16_BITS => 2,
+        LEN_IN_64_BITS => 8,
         _ => 0,
     }
 }
 
-fn payload_len(short_len: u8, long_len: &[u8]) -> u64 {
-    let long = long_len
+/// A frame's payload length: its big-endian extended length if it has one, else the short one.
+fn payload_len(short_len: u8, extended_len: &[u8]) -> u64 {
+    if extended_len.is_empty() {
+        return short_len.into();
+    }
+    extended_len
         .iter()
-        .map(|byte| u64::from(*byte))
-        .reduce(|len, byte| len << 8 | byte);
-    long.unwrap_or_else(|| short_len.into())
+        .fold(0, |len, byte| len << 8 | u64::from(*byte))
 }
 
-fn unmask(payload: &mut [u8], mask: [u8; 4]) {
-    let (words, rest) = payload.as_chunks_mut();
+/// Removes a client's mask from `payload`, four bytes at a time (RFC 6455, section 5.3).
+fn unmask(payload: &mut [u8], mask: [u8; MASK_LEN]) {
+    let (words, last_bytes) = payload.as_chunks_mut();
     for word in words {
         *word = (u32::from_ne_bytes(*word) ^ u32::from_ne_bytes(mask)).to_ne_bytes();
     }
-    rest.iter_mut()
-        .zip(mask)
-        .for_each(|(byte, mask)| *byte ^= mask);
-}
-
-/// Appends the header of a frame that is a whole message.
-pub(super) fn put_header(out: &mut BytesMut, kind: u8, len: usize) {
-    match len {
-        ..=SHORT_LEN_MAX => out.put_slice(&[FINAL | kind, len as u8]),
-        126..=0xffff => out.put_slice(&[FINAL | kind, 126, (len >> 8) as u8, len as u8]),
-        _ => {
-            out.put_slice(&[FINAL | kind, 127]);
-            out.put_u64(len as u64);
-        }
+    for (byte, mask_byte) in last_bytes.iter_mut().zip(mask) {
+        *byte ^= mask_byte;
     }
 }
 
-/// The length of the first frames of an output that begins with one, until that is `enough`. The
-/// last of them may end beyond the slices.
-pub(super) fn whole_frames_len(output: &[IoSlice<'_>], enough: usize) -> usize {
-    let mut start = 0;
-    let mut end = 0;
+/// Appends the header of a frame that is a whole message with `len` bytes.
+pub(super) fn put_header(out: &mut BytesMut, opcode: u8, len: usize) {
+    let first = FINAL | opcode;
+    if len <= SHORT_LEN_MAX {
+        out.put_slice(&[first, len as u8]);
+    } else if let Ok(len) = u16::try_from(len) {
+        let [high, low] = len.to_be_bytes();
+        out.put_slice(&[first, LEN_IN_16_BITS, high, low]);
+    } else {
+        out.put_slice(&[first, LEN_IN_64_BITS]);
+        out.put_u64(len as u64);
+    }
+}
+
+/// The total length of the first frames of `output`, which must begin with a frame. Counts frames
+/// until the total reaches `enough_len`. The last counted frame may end beyond the slices.
+pub(super) fn whole_frames_len(output: &[IoSlice<'_>], enough_len: usize) -> usize {
+    // Both are offsets into the whole output.
+    let mut slice_start = 0;
+    let mut frames_end = 0;
     for slice in output {
         // A header is appended at once, so it lies in one slice.
-        while end < enough
-            && let Some([_, short_len, rest @ ..]) = slice.get(end - start..)
+        while frames_end < enough_len
+            && let Some([_, short_len, following @ ..]) = slice.get(frames_end - slice_start..)
         {
-            let long_len = &rest[..long_len_size(*short_len)];
-            end += 2 + long_len.len() + payload_len(*short_len, long_len) as usize;
+            let extended_len = &following[..extended_len_size(*short_len)];
+            let header_len = FIXED_HEADER_LEN + extended_len.len();
+            frames_end += header_len + payload_len(*short_len, extended_len) as usize;
         }
-        start += slice.len();
-        if end < start {
+        slice_start += slice.len();
+        if frames_end < slice_start {
             break;
         }
     }
-    end
+    frames_end
 }

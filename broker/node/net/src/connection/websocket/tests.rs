@@ -1,6 +1,7 @@
 use std::rc::Rc;
 
 use tokio::net::{TcpListener, TcpStream};
+use warren_machines::auth::PlainCredentials;
 use warren_model::output::{Output, Sink as _};
 
 use super::frame::{CONTINUATION, FINAL, UNSUPPORTED_DATA};
@@ -79,7 +80,11 @@ fn only_a_fitting_request_is_upgraded() {
         );
         let response = String::from_utf8_lossy(&layer.unsent);
         assert!(response.contains(expected), "{part}: {response}");
-        assert_eq!(layer.end.is_none(), response.contains(" 101 "), "{part}");
+        assert_eq!(
+            layer.close_status.is_none(),
+            response.contains(" 101 "),
+            "{part}"
+        );
     }
 }
 
@@ -107,7 +112,11 @@ fn payloads_are_one_stream_however_the_input_is_cut() {
         }
         assert!(input == all, "{step}");
         assert_eq!(
-            (layer.reader.ping.as_deref(), layer.end, layer.fault),
+            (
+                layer.reader.ping.as_deref(),
+                layer.close_status,
+                layer.fault
+            ),
             (Some(&b"last"[..]), Some(NORMAL), None)
         );
         assert_eq!(layer.reader.held.capacity(), 0);
@@ -136,7 +145,7 @@ fn a_wrong_frame_ends_the_input_after_what_came_before() {
             &mut input,
         );
         assert_eq!(
-            (&input[..], layer.end),
+            (&input[..], layer.close_status),
             (&b"ok"[..], Some(status)),
             "{wrong:?}"
         );
@@ -241,7 +250,7 @@ fn a_protocol_with_messages_takes_text_and_its_best_subprotocol_or_none() {
     ];
     layer.receive(&[request.as_bytes(), &frames.concat()].concat(), &mut input);
     assert_eq!(
-        (&input[..], layer.reader.has_pong, layer.end),
+        (&input[..], layer.reader.has_pong, layer.close_status),
         (&b"abc"[..], true, None)
     );
     let expected = PlainCredentials {
@@ -263,7 +272,7 @@ fn a_write_of_messages_ends_where_a_message_ends() {
         .chain([4_096; 200])
         .chain([7; 20_000])
     {
-        framing(output.buffer(), Payload::Text, len);
+        put_message_header(output.buffer(), Payload::Text, len);
         output.share(bytes(len).into());
         ends.push(output.len());
     }

@@ -30,7 +30,7 @@ use warren_session::session::replies::{no_reply_consumer, wants_reply};
 use warren_session::session::{Confirm, Event, Refusal, Request, decided};
 
 use self::client::Client;
-use self::consume::Replies;
+use self::consume::ReplyConsumer;
 use self::waiting::Reply;
 
 pub(crate) mod client;
@@ -54,10 +54,10 @@ pub(crate) enum Step {
     /// Both sides sent channel.close at the same time. Send channel.close-ok, and keep the channel
     /// until the client's channel.close-ok arrives.
     AnswerClose,
-    /// Remove the channel. `answer`: send channel.close-ok first.
-    Close {
-        answer: bool,
-    },
+    /// The client has sent channel.close. Send channel.close-ok, and remove the channel.
+    AnswerAndRemove,
+    /// The client has answered the broker's channel.close. Remove the channel.
+    Remove,
 }
 
 /// The arguments of basic.publish.
@@ -68,27 +68,27 @@ struct Address {
     mandatory: bool,
 }
 
-/// A completely received message.
+/// A message whose content header has arrived, and whose body is being received.
 #[derive(Debug)]
-struct Incoming {
+struct PartialMessage {
     address: Address,
     properties: Bytes,
-    /// The payloads of its body frames.
+    /// The payloads of the body frames that have arrived.
     parts: Vec<Bytes>,
+    /// The number of body bytes that are still to come.
+    missing_len: u64,
+    /// The memory in bytes that the message takes up so far. While the message waits for a frame,
+    /// this is its part of [`Client::unfinished_bytes`].
+    cost: usize,
 }
 
-/// A partly received message.
+/// The frame that a partly received message needs next.
 #[derive(Debug)]
 enum Assembly {
     /// basic.publish was received, the content header is next.
     Header(Address),
-    /// Body frames with `missing` more bytes are next. `cost` is this message's part of
-    /// [`Client::unfinished_bytes`].
-    Body {
-        message: Incoming,
-        missing: u64,
-        cost: usize,
-    },
+    /// A body frame is next.
+    Body(PartialMessage),
 }
 
 /// The state of one AMQP channel.
@@ -97,23 +97,24 @@ pub(crate) struct Channel {
     id: ChannelId,
     /// The broker has sent channel.close and waits for channel.close-ok.
     is_closing: bool,
+    /// The message that is being received, if there is one.
     assembly: Option<Assembly>,
     /// Whether the exchange name, routing key and properties of the partly received message were
     /// copied out of the read buffer.
-    is_detached: bool,
+    has_released_buffer: bool,
     /// How to answer the request that the channel waits for.
     waiting: Option<Reply>,
     /// Frames that were received while the channel was waiting.
     pub(crate) held: VecDeque<Frame>,
     /// Class and method id of the method being handled or waited for, for channel.close or
     /// connection.close.
-    method: (u16, u16),
+    method_id: (u16, u16),
     /// The prefetch limit of each consumer that starts later, set by basic.qos without `global`.
     prefetch: u16,
     /// Consumer ids by consumer tag.
     consumers: BTreeMap<ShortStr, u32>,
     /// The channel's consumer of direct replies.
-    replies: Option<Replies>,
+    reply_consumer: Option<ReplyConsumer>,
     /// The queue that was declared last: an empty queue name stands for it.
     last_queue: Option<QueueName>,
 }
@@ -121,7 +122,8 @@ pub(crate) struct Channel {
 impl Channel {
     /// Handles channel.open.
     pub(crate) fn open(client: &mut Client, number: u16) -> Result<Self, Fault> {
-        let id = client.session.open_channel(number, false)?;
+        let uses_confirms = false;
+        let id = client.session.open_channel(number, uses_confirms)?;
         let prefetch = client.session.limits().default_prefetch;
         Ok(Self {
             id,
@@ -156,14 +158,18 @@ impl Channel {
         self.waiting.is_some()
     }
 
+    /// Buffers a frame until the channel can handle it.
     pub(crate) fn hold(&mut self, mut frame: Frame) {
-        frame.payload = for_keeping(frame.payload);
+        frame.payload = copy_if_small(frame.payload);
         self.held.push_back(frame);
     }
 
     /// The next buffered frame; `None` while the channel still waits for an answer.
     pub(crate) fn next_held(&self) -> Option<Frame> {
-        self.held.front().filter(|_| !self.is_waiting()).cloned()
+        if self.is_waiting() {
+            return None;
+        }
+        self.held.front().cloned()
     }
 
     /// Removes the frame that [`Channel::next_held`] has returned.
@@ -180,77 +186,83 @@ impl Channel {
         let address = match &mut self.assembly {
             None => return,
             Some(Assembly::Header(address)) => address,
-            Some(Assembly::Body { .. }) if self.is_detached => return,
-            Some(Assembly::Body { message, .. }) => {
-                self.is_detached = true;
-                message.properties = for_keeping(std::mem::take(&mut message.properties));
+            Some(Assembly::Body(_)) if self.has_released_buffer => return,
+            Some(Assembly::Body(message)) => {
+                self.has_released_buffer = true;
+                message.properties = copy_if_small(std::mem::take(&mut message.properties));
                 &mut message.address
             }
         };
-        (address.exchange, address.routing_key) =
-            (address.exchange.detach(), address.routing_key.detach());
+        address.exchange = address.exchange.detach();
+        address.routing_key = address.routing_key.detach();
     }
 
+    /// Handles a frame after the broker has sent channel.close. All frames but channel.close and
+    /// channel.close-ok are ignored.
     pub(crate) fn on_frame_while_closing(&mut self, frame: &Frame) -> Step {
         if frame.kind != Kind::Method {
             return Step::Continue;
         }
         match Method::decode(&frame.payload) {
-            Ok(Method::ChannelCloseOk {}) => Step::Close { answer: false },
+            Ok(Method::ChannelCloseOk {}) => Step::Remove,
             Ok(Method::ChannelClose { .. }) => Step::AnswerClose,
             _ => Step::Continue,
         }
     }
 
+    /// Handles a frame on an open channel: a method, or the next part of a message.
     pub(crate) fn on_frame(&mut self, client: &mut Client, frame: Frame) -> Result<Step, Fault> {
-        let unexpected = |text: &str| Err(Fault::new(ReplyCode::UnexpectedFrame, text));
-        match (self.assembly.take(), frame.kind) {
-            (None, Kind::Method) => {
-                let method = Method::decode(&frame.payload).map_err(|error| {
-                    Fault::from(error).of(peek_id(&frame.payload).unwrap_or_default())
-                })?;
-                self.method = method.id();
-                self.on_method(client, method)
-                    .map_err(|fault| fault.of(self.method))
+        let Some(assembly) = self.assembly.take() else {
+            return self.on_method_frame(client, &frame);
+        };
+
+        let result = match (assembly, frame.kind) {
+            (Assembly::Header(address), Kind::Header) => {
+                self.on_header(client, address, &frame.payload)
             }
-            (None, _) => unexpected("expected method frame, got non method frame instead"),
-            (Some(Assembly::Header(address)), Kind::Header) => self
-                .on_header(client, address, &frame.payload)
-                .map_err(|fault| fault.of(self.method)),
-            (Some(Assembly::Header(_)), _) => unexpected(
+            (Assembly::Header(_), _) => Err(unexpected_frame(
                 "expected content header for class 60, got non content header frame instead",
-            )
-            .map_err(|fault| fault.of(self.method)),
-            (
-                Some(Assembly::Body {
-                    message,
-                    missing,
-                    cost,
-                }),
-                Kind::Body,
-            ) => self
-                .on_body(client, message, (missing, cost), frame.payload)
-                .map_err(|fault| fault.of(self.method)),
-            (Some(Assembly::Body { .. }), _) => {
-                unexpected("expected content body, got non content body frame instead")
-                    .map_err(|fault| fault.of(self.method))
-            }
-        }
+            )),
+            (Assembly::Body(message), Kind::Body) => self.on_body(client, message, frame.payload),
+            (Assembly::Body(_), _) => Err(unexpected_frame(
+                "expected content body, got non content body frame instead",
+            )),
+        };
+        result.map_err(|fault| fault.of(self.method_id))?;
+        Ok(Step::Continue)
     }
 
+    /// Decodes and handles a frame between messages, which must be a method.
+    fn on_method_frame(&mut self, client: &mut Client, frame: &Frame) -> Result<Step, Fault> {
+        if frame.kind != Kind::Method {
+            return Err(unexpected_frame(
+                "expected method frame, got non method frame instead",
+            ));
+        }
+        let method = Method::decode(&frame.payload).map_err(|error| {
+            let method_id = peek_id(&frame.payload).unwrap_or_default();
+            Fault::from(error).of(method_id)
+        })?;
+
+        self.method_id = method.id();
+        self.on_method(client, method)
+            .map_err(|fault| fault.of(self.method_id))
+    }
+
+    /// Handles the content header that follows basic.publish.
     fn on_header(
         &mut self,
         client: &mut Client,
         address: Address,
         payload: &Bytes,
-    ) -> Result<Step, Fault> {
+    ) -> Result<(), Fault> {
         let header = Header::decode(payload)?;
         if header.class != BASIC_CLASS {
             let text = format!(
                 "expected content header for class 60, got one for class {} instead",
                 header.class
             );
-            return Err(Fault::new(ReplyCode::UnexpectedFrame, text));
+            return Err(unexpected_frame(text));
         }
         let size = header.body_size;
         if size > BODY_SIZE_HARD_MAX {
@@ -259,83 +271,84 @@ impl Channel {
             return Err(Fault::new(ReplyCode::FrameError, text));
         }
         client.session.announce(size)?;
-        self.is_detached = false;
-        let message = Incoming {
+
+        self.has_released_buffer = false;
+        let message = PartialMessage {
             address,
             properties: header.properties,
             parts: std::mem::take(&mut client.parts),
+            missing_len: size,
+            cost: payload.len(),
         };
-        self.on_part(client, message, size, payload.len())
+        self.publish_if_complete(client, message)
     }
 
+    /// Adds the payload of a body frame to the message.
     fn on_body(
         &mut self,
         client: &mut Client,
-        mut message: Incoming,
-        (missing, cost): (u64, usize),
+        mut message: PartialMessage,
         part: Bytes,
-    ) -> Result<Step, Fault> {
-        client.unfinished_bytes = client.unfinished_bytes.saturating_sub(cost);
-        let Some(missing) = missing.checked_sub(part.len() as u64) else {
-            let text = format!(
-                "content body exceeds the announced size by {} bytes",
-                part.len() as u64 - missing
-            );
+    ) -> Result<(), Fault> {
+        // The message is counted again, with its new cost, if it stays incomplete.
+        client.unfinished_bytes = client.unfinished_bytes.saturating_sub(message.cost);
+
+        let part_len = part.len() as u64;
+        if part_len > message.missing_len {
+            let excess = part_len - message.missing_len;
+            let text = format!("content body exceeds the announced size by {excess} bytes");
             return Err(Fault::new(ReplyCode::FrameError, text));
-        };
-        let cost = cost + part.len() + PART_COST;
-        if !part.is_empty() {
-            message
-                .parts
-                .push(if missing > 0 { for_keeping(part) } else { part });
         }
-        self.on_part(client, message, missing, cost)
+        message.missing_len -= part_len;
+        message.cost += part.len() + PART_COST;
+
+        if !part.is_empty() {
+            // The last part is published at once, so it may keep the read buffer.
+            let is_last = message.missing_len == 0;
+            let part = if is_last { part } else { copy_if_small(part) };
+            message.parts.push(part);
+        }
+        self.publish_if_complete(client, message)
     }
 
     /// Publishes the message if its body is complete, otherwise waits for the next body frame.
-    /// `missing` is the number of bytes still to come, `cost` the memory that the received parts
-    /// take up.
-    fn on_part(
+    fn publish_if_complete(
         &mut self,
         client: &mut Client,
-        mut message: Incoming,
-        missing: u64,
-        cost: usize,
-    ) -> Result<Step, Fault> {
-        if missing > 0 {
-            client.unfinished_bytes += cost;
-            self.assembly = Some(Assembly::Body {
-                message,
-                missing,
-                cost,
-            });
-            if client.unfinished_bytes > client.session.limits().unfinished_bytes_max {
-                let text = format!(
-                    "unfinished messages hold more than {} bytes",
-                    client.session.limits().unfinished_bytes_max
-                );
+        mut message: PartialMessage,
+    ) -> Result<(), Fault> {
+        if message.missing_len > 0 {
+            client.unfinished_bytes += message.cost;
+            self.assembly = Some(Assembly::Body(message));
+
+            let max = client.session.limits().unfinished_bytes_max;
+            if client.unfinished_bytes > max {
+                let text = format!("unfinished messages hold more than {max} bytes");
                 return Err(Fault::new(ReplyCode::ResourceError, text));
             }
-            return Ok(Step::Continue);
+            return Ok(());
         }
+
         let result = self.on_message(client, &message.address, message.properties, &message.parts);
+        // The next message reuses the vector.
         message.parts.clear();
         client.parts = message.parts;
-        result.map(|()| Step::Continue)
+        result
     }
 
+    /// Performs a method, or makes a request to the session whose answer the channel then waits
+    /// for.
     fn on_method(&mut self, client: &mut Client, method: Method) -> Result<Step, Fault> {
-        let not_implemented = |text: &str| Err(Fault::new(ReplyCode::NotImplemented, text));
         match method {
-            Method::BasicPublish {
-                immediate: true, ..
-            } => return not_implemented("immediate=true"),
             Method::BasicPublish {
                 exchange,
                 routing_key,
                 mandatory,
-                ..
+                immediate,
             } => {
+                if immediate {
+                    return Err(not_implemented("immediate=true"));
+                }
                 self.assembly = Some(Assembly::Header(Address {
                     exchange,
                     routing_key,
@@ -369,38 +382,34 @@ impl Channel {
                 } else {
                     Settlement::Discard
                 };
-                self.settle(client, delivery_tag, false, outcome)?;
+                let multiple = false;
+                self.settle(client, delivery_tag, multiple, outcome)?;
             }
             Method::BasicRecover { requeue: false }
             | Method::BasicRecoverAsync { requeue: false } => {
-                return not_implemented("requeue=false");
+                return Err(not_implemented("requeue=false"));
             }
-            Method::BasicRecover { .. } => self.ask(
-                client,
-                Request::Recover,
-                Reply::Method(Method::BasicRecoverOk {}),
-            ),
+            Method::BasicRecover { .. } => {
+                let reply = Reply::Method(Method::BasicRecoverOk {});
+                self.ask(client, Request::Recover, reply);
+            }
             Method::BasicRecoverAsync { .. } => self.ask(client, Request::Recover, Reply::None),
             Method::BasicQos {
-                prefetch_size: size @ 1..,
-                ..
-            } => {
-                return not_implemented(&format!("prefetch_size!=0 ({size})"));
-            }
-            Method::BasicQos {
+                prefetch_size,
                 prefetch_count,
-                global: true,
-                ..
-            } if client.session.limits().global_prefetch => {
-                self.ask(
-                    client,
-                    Request::SharePrefetch(prefetch_count),
-                    Reply::Method(Method::BasicQosOk {}),
-                );
-            }
-            Method::BasicQos { prefetch_count, .. } => {
-                self.prefetch = prefetch_count;
-                client.reply(self.id.number, &Method::BasicQosOk {});
+                global,
+            } => {
+                if prefetch_size != 0 {
+                    let text = format!("prefetch_size!=0 ({prefetch_size})");
+                    return Err(not_implemented(text));
+                }
+                if global && client.session.limits().global_prefetch {
+                    let reply = Reply::Method(Method::BasicQosOk {});
+                    self.ask(client, Request::SharePrefetch(prefetch_count), reply);
+                } else {
+                    self.prefetch = prefetch_count;
+                    client.reply(self.id.number, &Method::BasicQosOk {});
+                }
             }
             Method::BasicConsume {
                 queue,
@@ -425,51 +434,37 @@ impl Channel {
                 no_wait,
             } => self.cancel(client, &consumer_tag, no_wait),
             Method::BasicGet { queue, no_ack } => {
-                self.ask(
-                    client,
-                    Request::Get {
-                        queue: &self.queue_name(&queue)?,
-                        no_ack,
-                    },
-                    Reply::ByAnswer,
-                );
+                let queue = &self.queue_name(&queue)?;
+                self.ask(client, Request::Get { queue, no_ack }, Reply::ByAnswer);
             }
             Method::ConfirmSelect { no_wait } => {
-                self.ask(
-                    client,
-                    Request::UseConfirms,
-                    Reply::with(Method::ConfirmSelectOk {}, no_wait),
-                );
+                let reply = Reply::method_unless(no_wait, Method::ConfirmSelectOk {});
+                self.ask(client, Request::UseConfirms, reply);
             }
             Method::ChannelFlow { active: true } => {
                 client.reply(self.id.number, &Method::ChannelFlowOk { active: true });
             }
-            Method::ChannelFlow { active: false } => return not_implemented("active=false"),
-            Method::ChannelClose { .. } => return Ok(Step::Close { answer: true }),
+            Method::ChannelFlow { active: false } => return Err(not_implemented("active=false")),
+            Method::ChannelClose { .. } => return Ok(Step::AnswerAndRemove),
             Method::ChannelOpen {} => {
-                return Err(Fault::new(
-                    ReplyCode::ChannelError,
-                    "second 'channel.open' seen",
-                ));
+                let text = "second 'channel.open' seen";
+                return Err(Fault::new(ReplyCode::ChannelError, text));
             }
             Method::AccessRequest { .. } => {
                 client.reply(self.id.number, &Method::AccessRequestOk { ticket: 1 });
             }
-            Method::TxSelect {} => self.ask(
-                client,
-                Request::UseTransactions,
-                Reply::Method(Method::TxSelectOk {}),
-            ),
-            Method::TxCommit {} => self.ask(
-                client,
-                Request::Commit,
-                Reply::Method(Method::TxCommitOk {}),
-            ),
-            Method::TxRollback {} => self.ask(
-                client,
-                Request::RollBack,
-                Reply::Method(Method::TxRollbackOk {}),
-            ),
+            Method::TxSelect {} => {
+                let reply = Reply::Method(Method::TxSelectOk {});
+                self.ask(client, Request::UseTransactions, reply);
+            }
+            Method::TxCommit {} => {
+                let reply = Reply::Method(Method::TxCommitOk {});
+                self.ask(client, Request::Commit, reply);
+            }
+            Method::TxRollback {} => {
+                let reply = Reply::Method(Method::TxRollbackOk {});
+                self.ask(client, Request::RollBack, reply);
+            }
             // The client's replies to the broker's basic.cancel and channel.flow need no action.
             Method::BasicCancelOk { .. } | Method::ChannelFlowOk { .. } => {}
             _ => self.on_topology(client, &method)?,
@@ -497,9 +492,9 @@ impl Channel {
             Event::Answered(_, result) => self.on_answer(client, result)?,
             Event::Returned(_, message) => self.return_to_publisher(client, &message),
             Event::ConsumerEnded(_, _, tag, error) => {
-                self.on_consumer_ended(client, &tag, error)?
+                self.on_consumer_ended(client, &tag, error)?;
             }
-            // No consumer of this protocol has link credit.
+            // The other events concern link credit, which no consumer of this protocol has.
             _ => {}
         }
         Ok(())
@@ -508,8 +503,8 @@ impl Channel {
     /// Writes the confirms that have become due to the output.
     fn write_confirms(&self, client: &mut Client) {
         client.session.take_confirms(self.id, &mut client.confirms);
-        for frame in client.confirms.drain(..) {
-            let method = match frame {
+        for confirm in client.confirms.drain(..) {
+            let method = match confirm {
                 Confirm::Ack { tag, multiple } => Method::BasicAck {
                     delivery_tag: tag,
                     multiple,
@@ -533,10 +528,10 @@ impl Channel {
     pub(crate) fn release(&mut self, client: &mut Client) {
         self.is_closing = true;
         self.waiting = None;
-        if let Some(Assembly::Body { cost, .. }) = self.assembly.take() {
-            client.unfinished_bytes = client.unfinished_bytes.saturating_sub(cost);
+        if let Some(Assembly::Body(message)) = self.assembly.take() {
+            client.unfinished_bytes = client.unfinished_bytes.saturating_sub(message.cost);
         }
-        self.replies = None;
+        self.reply_consumer = None;
         self.consumers.clear();
         // Messages that the client has received return to their queues with a higher delivery
         // count, as when a RabbitMQ channel process ends.
@@ -545,7 +540,10 @@ impl Channel {
 
     /// The channel's state, for listings.
     pub(crate) fn describe(&self) -> ChannelInfo {
-        let consumers = self.consumers.len() as u64 + u64::from(self.replies.is_some());
+        let mut consumers = self.consumers.len() as u64;
+        if self.reply_consumer.is_some() {
+            consumers += 1;
+        }
         let gauges = ClientGauges {
             consumers,
             prefetch_count: self.prefetch.into(),
@@ -559,9 +557,17 @@ impl Channel {
     }
 }
 
+fn unexpected_frame(text: impl Into<String>) -> Fault {
+    Fault::new(ReplyCode::UnexpectedFrame, text)
+}
+
+fn not_implemented(text: impl Into<String>) -> Fault {
+    Fault::new(ReplyCode::NotImplemented, text)
+}
+
 /// Copies `bytes` if they are shorter than [`KEPT_SLICE_MIN`], so that they do not keep a whole
 /// read buffer in memory.
-fn for_keeping(bytes: Bytes) -> Bytes {
+fn copy_if_small(bytes: Bytes) -> Bytes {
     if bytes.len() < KEPT_SLICE_MIN {
         Bytes::copy_from_slice(&bytes)
     } else {
@@ -580,10 +586,8 @@ impl Channel {
     ) -> Result<(), Fault> {
         let summary = peek_properties(&properties)?;
         if wants_reply(&summary) {
-            properties = with_reply_to(
-                &properties,
-                &self.replies.as_ref().ok_or_else(no_reply_consumer)?.name,
-            )?;
+            let replies = self.reply_consumer.as_ref().ok_or_else(no_reply_consumer)?;
+            properties = with_reply_to(&properties, &replies.name)?;
         }
         let message = Message {
             exchange: address.exchange.as_str().into(),
@@ -596,18 +600,25 @@ impl Channel {
         self.publish(client, &message)
     }
 
+    /// Hands a message to the session, and returns it to the client if it is mandatory and has no
+    /// route. If the user's backend must first decide on a permission, the message waits in
+    /// [`Client::undecided`].
     #[inline]
     pub(crate) fn publish(&self, client: &mut Client, message: &Message<'_>) -> Result<(), Fault> {
-        match decided(client.session.publish(self.id, message, None)) {
-            Ok(Some(false)) if message.is_mandatory => self.return_to_publisher(client, message),
-            Ok(Some(_)) => {}
-            Ok(None) => client.undecided = Some((self.id.number, Box::new(message.to_static()))),
-            Err(refusal) => return Err(Fault::from(refusal).of(self.method)),
+        let result = decided(client.session.publish(self.id, message, None));
+        let outcome = result.map_err(|refusal| Fault::from(refusal).of(self.method_id))?;
+        let Some(is_routed) = outcome else {
+            client.undecided = Some((self.id.number, Box::new(message.to_static())));
+            return Ok(());
+        };
+
+        if !is_routed && message.is_mandatory {
+            self.return_to_publisher(client, message);
         }
         Ok(())
     }
 
-    /// basic.return, for a mandatory message that was not routed to any queue.
+    /// Sends basic.return for a mandatory message that was not routed to any queue.
     fn return_to_publisher(&self, client: &mut Client, message: &Message<'_>) {
         let body = if let [whole] = &*message.body {
             whole.clone()

@@ -9,6 +9,7 @@ use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::method::peek_id;
 use warren_codec::amqp091::{Fault, Method, ReplyCode, ShortStr};
 use warren_directory::statistics::ClientGauges;
+use warren_machines::client::ChannelId;
 use warren_model::output::Sink as _;
 use warren_session::session::describe::Details;
 use warren_session::session::life::TICK_MS;
@@ -25,6 +26,16 @@ mod control;
 mod handshake;
 mod requests;
 
+/// The number of the channel that carries the connection's own methods.
+const CONTROL_CHANNEL: u16 = 0;
+
+/// A connection.close from the client that waits until the channels have handled earlier frames.
+struct PendingClose {
+    reply_text: ShortStr,
+    /// When the connection closes even if frames are still held, on the session's clock.
+    deadline_ms: u64,
+}
+
 /// The protocol state of one client connection.
 pub struct Connection {
     client: Client,
@@ -40,8 +51,7 @@ pub struct Connection {
     /// Channels that have stopped waiting, and may handle their buffered frames at the end of the
     /// turn.
     resumable: Vec<u16>,
-    /// The text of a connection.close that waits for held frames, and until when it does.
-    pending_close: Option<(ShortStr, u64)>,
+    pending_close: Option<PendingClose>,
 }
 
 impl Protocol for Connection {
@@ -60,22 +70,10 @@ impl Protocol for Connection {
     fn on_input(&mut self, input: &mut BytesMut) {
         read_frames(self, input);
     }
+
     fn on_event(&mut self, event: Event) {
         if let Some(id) = event.channel() {
-            let Some(channel) = self
-                .channels
-                .get_mut(&id.number)
-                .filter(|channel| channel.id() == id)
-            else {
-                return;
-            };
-            let was_waiting = channel.is_waiting();
-            match channel.on_event(&mut self.client, event) {
-                Ok(()) => self
-                    .resumable
-                    .extend((was_waiting && channel.can_resume()).then_some(id.number)),
-                Err(fault) => self.fault(id.number, fault),
-            }
+            self.on_channel_event(id, event);
             return;
         }
         match event {
@@ -86,54 +84,29 @@ impl Protocol for Connection {
             Event::LoginRefused(refusal) => self.on_login_refused(refusal),
             Event::Opened(result) => self.on_opened(result),
             Event::Renewed(result) => self.on_renewed(result.map_err(Into::into)),
-            Event::Decided => {
-                if let Some((number, message)) = self.client.undecided.take()
-                    && let Some(channel) = self
-                        .channels
-                        .get(&number)
-                        .filter(|channel| !channel.is_closing())
-                    && let Err(fault) = channel.publish(&mut self.client, &message)
-                {
-                    self.fault(number, fault);
-                }
-            }
+            Event::Decided => self.publish_undecided(),
             Event::Unblocked if self.client.capabilities.connection_blocked => {
-                self.client.reply(0, &Method::ConnectionUnblocked {});
+                self.client.reply(CONTROL_CHANNEL, &Method::ConnectionUnblocked {});
             }
             Event::Silent => self.client.session.end(End::HangUp),
             Event::HeartbeatDue => frame::put_heartbeat(self.client.session.output_mut().buffer()),
-            Event::Close(refusal) => self.fault(0, refusal.into()),
+            Event::Close(refusal) => self.close_with_fault(CONTROL_CHANNEL, refusal.into()),
             Event::Ended => self.drop_channels(),
-            Event::CloseAnswerDue => self.client.reply(0, &Method::ConnectionCloseOk {}),
+            Event::CloseAnswerDue => self.client.reply(CONTROL_CHANNEL, &Method::ConnectionCloseOk {}),
             _ => {}
         }
     }
 
     /// Handles the held frames of channels that can continue.
     fn finish_work(&mut self) {
-        while self.client.session.may_work()
-            && let Some(number) = self.resumable.pop().or_else(|| self.next_waiting_request())
-        {
-            while let Some(frame) = self.channels.get(&number).and_then(Channel::next_held)
-                && self.may_start(&frame)
-                && let Some(channel) = self.channels.get_mut(&number)
-            {
-                channel.remove_held();
-                self.held_bytes = self.held_bytes.saturating_sub(held_len(&frame));
-                self.run_channel(number, frame);
-                if !self.client.session.may_work() {
-                    // A channel that waits is listed again when it gets its answer.
-                    self.resumable.extend(
-                        self.channels
-                            .get(&number)
-                            .is_some_and(Channel::can_resume)
-                            .then_some(number),
-                    );
-                    break;
-                }
-            }
+        while self.client.session.may_work() {
+            let Some(number) = self.next_channel_to_resume() else {
+                break;
+            };
+            self.resume_channel(number);
         }
         self.continue_close();
+
         // Closed channels are no longer counted, so their slots must not stay allocated.
         if self.channels.capacity() > 4 * self.channels.len() + 16 {
             self.channels.shrink_to_fit();
@@ -153,11 +126,10 @@ impl Protocol for Connection {
     }
 
     fn buffered(&self) -> Buffered {
-        let undecided = self
-            .client
-            .undecided
-            .as_ref()
-            .map_or(0, |(_, message)| message.size());
+        let undecided = match &self.client.undecided {
+            Some((_channel, message)) => message.size(),
+            None => 0,
+        };
         Buffered {
             unfinished: self.client.unfinished_bytes,
             held: self.held_bytes + undecided,
@@ -204,7 +176,7 @@ impl FrameReader for Connection {
             Ok(Some(frame)) => Measured::complete(frame),
             Ok(None) => Measured::INCOMPLETE,
             Err(error) => {
-                self.fault(0, Fault::from(error));
+                self.close_with_fault(CONTROL_CHANNEL, Fault::from(error));
                 // Close without waiting for connection.close-ok: the start of the next frame
                 // cannot be found.
                 self.client.session.end(End::Refuse);
@@ -236,8 +208,71 @@ impl Connection {
         }
     }
 
-    /// The queues release the channels' messages and consumers when they are told that the session
-    /// has ended.
+    /// Passes an event to its channel, unless that has closed since.
+    fn on_channel_event(&mut self, id: ChannelId, event: Event) {
+        let Some(channel) = self.channels.get_mut(&id.number) else {
+            return;
+        };
+        // A new channel may have reused the number.
+        if channel.id() != id {
+            return;
+        }
+
+        let was_waiting = channel.is_waiting();
+        if let Err(fault) = channel.on_event(&mut self.client, event) {
+            self.close_with_fault(id.number, fault);
+        } else if was_waiting && channel.can_resume() {
+            self.resumable.push(id.number);
+        }
+    }
+
+    /// Publishes the message that has waited for the user's backend, if its channel is still open.
+    fn publish_undecided(&mut self) {
+        let Some((number, message)) = self.client.undecided.take() else {
+            return;
+        };
+        let Some(channel) = self.channels.get(&number) else {
+            return;
+        };
+        if channel.is_closing() {
+            return;
+        }
+        if let Err(fault) = channel.publish(&mut self.client, &message) {
+            self.close_with_fault(number, fault);
+        }
+    }
+
+    /// Takes a channel that has got its answer or, failing that, one whose request may start now.
+    fn next_channel_to_resume(&mut self) -> Option<u16> {
+        self.resumable.pop().or_else(|| self.next_waiting_request())
+    }
+
+    /// Handles a channel's held frames until it has none, must wait again, or the turn has done its
+    /// share of work.
+    fn resume_channel(&mut self, number: u16) {
+        while let Some(frame) = self.channels.get(&number).and_then(Channel::next_held) {
+            if !self.try_admit(&frame) {
+                return;
+            }
+            let Some(channel) = self.channels.get_mut(&number) else {
+                return;
+            };
+            channel.remove_held();
+            self.held_bytes = self.held_bytes.saturating_sub(held_len(&frame));
+            self.run_channel(number, frame);
+
+            if !self.client.session.may_work() {
+                // A channel that waits is listed again when it gets its answer.
+                if self.channels.get(&number).is_some_and(Channel::can_resume) {
+                    self.resumable.push(number);
+                }
+                return;
+            }
+        }
+    }
+
+    /// Forgets all channels, when the connection ends. The queues release the channels' messages
+    /// and consumers when they are told that the session has ended.
     fn drop_channels(&mut self) {
         self.channels.clear();
         self.pending_close = None;
@@ -249,34 +284,37 @@ impl Connection {
     fn on_frame(&mut self, frame: Frame) {
         let number = frame.channel;
         if frame.kind == Kind::Heartbeat {
-            if number != 0 {
-                let text = "type 8, all octets = <<>>";
-                self.fault(0, Fault::new(ReplyCode::UnexpectedFrame, text));
-            } else if !frame.payload.is_empty() {
-                let text = format!("type 8, {} octets: unknown_frame", frame.payload.len());
-                self.fault(0, Fault::new(ReplyCode::FrameError, text));
-            }
-            return;
+            return self.check_heartbeat(&frame);
         }
-        if number == 0 {
+        if number == CONTROL_CHANNEL {
             return self.on_control_frame(&frame);
         }
+
         match self.client.session.phase() {
+            // Once either side has sent connection.close, frames on channels are ignored.
             Phase::Running if self.pending_close.is_some() => {}
+            Phase::Closing => {}
             Phase::Running => {
                 if self.client.session.is_alarmed() {
                     self.block_if_publishing(&frame);
                 }
                 self.on_channel_frame(frame);
             }
-            Phase::Closing => {}
-            _ => self.fault(
-                0,
-                Fault::new(
-                    ReplyCode::ChannelError,
-                    "frame on a channel before connection.open",
-                ),
-            ),
+            _ => {
+                let text = "frame on a channel before connection.open";
+                self.close_with_fault(CONTROL_CHANNEL, Fault::new(ReplyCode::ChannelError, text));
+            }
+        }
+    }
+
+    /// Closes the connection unless the heartbeat frame is empty and on channel 0.
+    fn check_heartbeat(&mut self, frame: &Frame) {
+        if frame.channel != CONTROL_CHANNEL {
+            let text = "type 8, all octets = <<>>";
+            self.close_with_fault(CONTROL_CHANNEL, Fault::new(ReplyCode::UnexpectedFrame, text));
+        } else if !frame.payload.is_empty() {
+            let text = format!("type 8, {} octets: unknown_frame", frame.payload.len());
+            self.close_with_fault(CONTROL_CHANNEL, Fault::new(ReplyCode::FrameError, text));
         }
     }
 
@@ -284,32 +322,37 @@ impl Connection {
     /// message is stored.
     #[cold]
     fn block_if_publishing(&mut self, frame: &Frame) {
-        let is_publish = || {
-            matches!(
+        let is_part_of_publish = match frame.kind {
+            Kind::Method => matches!(
                 Method::decode(&frame.payload),
                 Ok(Method::BasicPublish { .. })
-            )
+            ),
+            Kind::Body => true,
+            Kind::Header | Kind::Heartbeat => false,
         };
-        if frame.kind == Kind::Body || (frame.kind == Kind::Method && is_publish()) {
+        if is_part_of_publish {
             let reason = ShortStr::cut(self.client.session.block());
             if self.client.capabilities.connection_blocked {
-                self.client.reply(0, &Method::ConnectionBlocked { reason });
+                self.client.reply(CONTROL_CHANNEL, &Method::ConnectionBlocked { reason });
             }
         }
     }
 
+    /// Handles a frame on its channel, or holds it if the channel must wait.
     fn on_channel_frame(&mut self, frame: Frame) {
         let number = frame.channel;
+        // The previous channel may have begun a message that it does not finish for long.
         let previous = std::mem::replace(&mut self.last_channel, number);
         if previous != number
             && let Some(channel) = self.channels.get_mut(&previous)
         {
             channel.release_read_buffer();
         }
+
         let Some(channel) = self.channels.get(&number) else {
             return self.open_channel(&frame);
         };
-        if !channel.must_hold_frames() && self.may_start(&frame) {
+        if !channel.must_hold_frames() && self.try_admit(&frame) {
             self.run_channel(number, frame);
         } else if let Some(channel) = self.channels.get_mut(&number) {
             self.held_bytes += held_len(&frame);
@@ -317,6 +360,7 @@ impl Connection {
         }
     }
 
+    /// Lets a channel handle a frame now, and closes the channel if that is the result.
     fn run_channel(&mut self, number: u16, frame: Frame) {
         let Some(channel) = self.channels.get_mut(&number) else {
             return;
@@ -329,54 +373,63 @@ impl Connection {
         match step {
             Ok(Step::Continue) => {}
             Ok(Step::AnswerClose) => self.client.reply(number, &Method::ChannelCloseOk {}),
-            Ok(Step::Close { answer }) => {
-                if answer {
-                    self.client.reply(number, &Method::ChannelCloseOk {});
-                }
-                let Some(mut channel) = self.channels.remove(&number) else {
-                    return;
-                };
-                channel.release(&mut self.client);
-                self.client.session.drop_channel(channel.id());
-                // Frames that followed channel.close belong to a new channel that reuses this
-                // number.
-                let Some(first) = channel.held.pop_front() else {
-                    return;
-                };
-                self.held_bytes = self.held_bytes.saturating_sub(held_len(&first));
-                self.open_channel(&first);
-                if let Some(next) = self.channels.get_mut(&number) {
-                    next.held = channel.held;
-                }
+            Ok(Step::AnswerAndRemove) => {
+                self.client.reply(number, &Method::ChannelCloseOk {});
+                self.remove_channel(number);
             }
-            Err(fault) => self.fault(number, fault),
+            Ok(Step::Remove) => self.remove_channel(number),
+            Err(fault) => self.close_with_fault(number, fault),
         }
     }
 
+    /// Removes a closed channel, and releases what it has in the session.
+    fn remove_channel(&mut self, number: u16) {
+        let Some(mut channel) = self.channels.remove(&number) else {
+            return;
+        };
+        channel.release(&mut self.client);
+        self.client.session.drop_channel(channel.id());
+
+        // Frames that followed channel.close belong to a new channel that reuses this number.
+        let Some(first_frame) = channel.held.pop_front() else {
+            return;
+        };
+        self.held_bytes = self.held_bytes.saturating_sub(held_len(&first_frame));
+        self.open_channel(&first_frame);
+        if let Some(successor) = self.channels.get_mut(&number) {
+            successor.held = channel.held;
+        }
+    }
+
+    /// Handles the first frame for an unused channel number, which must be channel.open.
     fn open_channel(&mut self, frame: &Frame) {
         let number = frame.channel;
-        let is_open = frame.kind == Kind::Method
-            && matches!(Method::decode(&frame.payload), Ok(Method::ChannelOpen {}));
-        if !is_open {
-            let seen = peek_id(&frame.payload)
-                .filter(|_| frame.kind == Kind::Method)
-                .unwrap_or_default();
-            return self.fault(
-                0,
-                Fault::new(ReplyCode::ChannelError, "expected 'channel.open'").of(seen),
-            );
+        let is_method = frame.kind == Kind::Method;
+        let is_channel_open =
+            is_method && matches!(Method::decode(&frame.payload), Ok(Method::ChannelOpen {}));
+        if !is_channel_open {
+            let mut fault = Fault::new(ReplyCode::ChannelError, "expected 'channel.open'");
+            if is_method && let Some(method_id) = peek_id(&frame.payload) {
+                fault = fault.of(method_id);
+            }
+            return self.close_with_fault(CONTROL_CHANNEL, fault);
         }
+
         if self.channels.len() >= usize::from(self.channel_max) {
             let text = format!(
                 "number of channels opened ({}) has reached the negotiated channel_max ({})",
                 self.channels.len(),
                 self.channel_max
             );
-            return self.fault(0, Fault::new(ReplyCode::NotAllowed, text));
+            return self.close_with_fault(CONTROL_CHANNEL, Fault::new(ReplyCode::NotAllowed, text));
         }
+
         match Channel::open(&mut self.client, number) {
-            Ok(channel) => drop(self.channels.insert(number, channel)),
-            Err(fault) => self.fault(0, fault),
+            Ok(channel) => {
+                let replaced = self.channels.insert(number, channel);
+                assert!(replaced.is_none(), "only an unused number is opened");
+            }
+            Err(fault) => self.close_with_fault(CONTROL_CHANNEL, fault),
         }
     }
 }

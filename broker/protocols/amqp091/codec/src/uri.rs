@@ -6,18 +6,29 @@ use std::str::FromStr;
 
 use warren_model::name::percent_decode;
 
+/// The user and the password of a URI that has none.
+const DEFAULT_LOGIN: &str = "guest";
+
+/// A broker's address and login, with all parts percent-decoded. `Debug` shows no secrets.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Uri {
+    /// Whether the scheme asks for TLS.
     pub is_tls: bool,
-    /// Whether the URI has a user, and a password. What it lacks is `guest`.
+    /// Whether the URI has credentials, so that `user` is not just the default.
     pub has_user: bool,
+    /// Whether the URI has a password, so that `password` is not just the default.
     pub has_password: bool,
+    /// The user's name; `guest` if the URI has none.
     pub user: String,
+    /// The user's password; `guest` if the URI has none.
     pub password: String,
-    /// Empty if the URI has none.
+    /// The host name or IP address, without brackets. Empty if the URI has none.
     pub host: String,
+    /// The TCP port; the scheme's default if the URI has none.
     pub port: u16,
+    /// The virtual host, from the path.
     pub vhost: String,
+    /// The keys and values of the query, in their order.
     pub query: Vec<(String, String)>,
     /// The URI without user, password and query.
     pub shown: String,
@@ -33,7 +44,10 @@ impl Uri {
         }
     }
 
-    /// Parses a URI. Without a path, its vhost is `default_vhost`.
+    /// Parses an `amqp` or `amqps` URI. Without a path, its vhost is `default_vhost`.
+    ///
+    /// # Errors
+    /// Returns an explanation for the user if the scheme is another one or a part is malformed.
     pub fn parse(text: &str, default_vhost: &str) -> Result<Self, String> {
         let (scheme, _) = text.split_once("://").unwrap_or_default();
         match scheme.to_ascii_lowercase().as_str() {
@@ -43,83 +57,61 @@ impl Uri {
         }
     }
 
-    /// Parses a URI of the same form whose scheme the caller has checked.
+    /// Parses a URI with any scheme, which the caller has checked.
+    ///
+    /// # Errors
+    /// Returns an explanation for the user if a part is malformed.
     pub fn parse_any(
         text: &str,
         default_vhost: &str,
         is_tls: bool,
         default_port: u16,
     ) -> Result<Self, String> {
-        let (scheme, rest) = text.split_once("://").unwrap_or_default();
-        // A fragment means nothing. A `#` before an `@` belongs to the password.
-        let rest = rest
-            .split_once('#')
-            .filter(|(_, fragment)| !fragment.contains('@'))
-            .map_or(rest, |(rest, _)| rest);
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let vhost = match path.get(1..) {
+        let (scheme, after_scheme) = text.split_once("://").unwrap_or_default();
+        let after_scheme = without_fragment(after_scheme);
+        let (location, query) = after_scheme.split_once('?').unwrap_or((after_scheme, ""));
+        let path_start = location.find('/').unwrap_or(location.len());
+        let (authority, path) = location.split_at(path_start);
+
+        let vhost = match path.strip_prefix('/') {
             None => default_vhost.to_owned(),
             Some(vhost) if vhost.contains('/') => {
                 return Err("a slash in a vhost is written %2f".to_owned());
             }
             Some(vhost) => decode(vhost, "vhost")?,
         };
-        let (credentials, place) = authority.rsplit_once('@').unwrap_or(("", authority));
-        let (user, password) = credentials
-            .split_once(':')
-            .unwrap_or((credentials, "guest"));
-        let (host, port) = match place.strip_prefix('[') {
-            Some(bracketed) => {
-                let (host, after) = bracketed.split_once(']').ok_or("a bracket is not closed")?;
-                (
-                    host,
-                    after
-                        .strip_prefix(':')
-                        .or_else(|| (!after.is_empty()).then_some("")),
-                )
-            }
-            None => place
-                .split_once(':')
-                .map_or((place, None), |(host, port)| (host, Some(port))),
+
+        let (credentials, address) = authority.rsplit_once('@').unwrap_or(("", authority));
+        let (user, password) = match credentials.split_once(':') {
+            Some(login) => login,
+            None if credentials.is_empty() => (DEFAULT_LOGIN, DEFAULT_LOGIN),
+            None => (credentials, DEFAULT_LOGIN),
         };
+        let (host, port) = split_host_and_port(address).ok_or("a bracket is not closed")?;
         if host.is_empty() && port.is_some() {
             return Err("a port needs a host".to_owned());
         }
-        // A user and a password that begins with digits and a slash look like a host, its port and
-        // a vhost.
-        let may_be_password = port.is_some() && path.contains('@') && !authority.contains('@');
-        let port = port.map_or(Ok(default_port), str::parse);
-        // Keys without a value count as absent, and an unknown key may have any value.
-        let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-        let pair = |(key, value): (&str, &str)| {
-            (
-                key.to_owned(),
-                percent_decode(value).unwrap_or_else(|| value.to_owned()),
-            )
+
+        // `user:12/ab@host`, whose password is `12/ab`, looks like a host, its port and a vhost.
+        let may_show_password = port.is_some() && path.contains('@') && !authority.contains('@');
+        let shown = if may_show_password {
+            format!("{scheme}://{host}")
+        } else {
+            format!("{scheme}://{address}{path}")
         };
+
+        let port = port.map_or(Ok(default_port), str::parse);
         Ok(Self {
             is_tls,
             has_user: !credentials.is_empty(),
             has_password: credentials.contains(':'),
-            user: decode(
-                if credentials.is_empty() {
-                    "guest"
-                } else {
-                    user
-                },
-                "user",
-            )?,
+            user: decode(user, "user")?,
             password: decode(password, "password")?,
             host: decode(host, "host")?,
             port: port.map_err(|_| "the port is not a number up to 65535")?,
             vhost,
-            query: pairs.map(pair).collect(),
-            shown: if may_be_password {
-                format!("{scheme}://{host}")
-            } else {
-                format!("{scheme}://{place}{path}")
-            },
+            query: parse_query(query),
+            shown,
         })
     }
 
@@ -130,17 +122,61 @@ impl Uri {
     }
 }
 
-/// Any text that was meant as a URI, without what may be its user, password and query.
+/// Cuts off a URI's fragment, which means nothing. A `#` before an `@` belongs to the password.
+fn without_fragment(text: &str) -> &str {
+    match text.split_once('#') {
+        Some((before, fragment)) if !fragment.contains('@') => before,
+        _ => text,
+    }
+}
+
+/// Splits `host:port` or `[host]:port`, where the port is optional. `None` if the bracket is not
+/// closed.
+fn split_host_and_port(address: &str) -> Option<(&str, Option<&str>)> {
+    let Some(bracketed) = address.strip_prefix('[') else {
+        return match address.split_once(':') {
+            Some((host, port)) => Some((host, Some(port))),
+            None => Some((address, None)),
+        };
+    };
+
+    let (host, after_host) = bracketed.split_once(']')?;
+    if after_host.is_empty() {
+        return Some((host, None));
+    }
+    // Anything but a colon after the bracket becomes an empty port, which is not a number.
+    let port = after_host.strip_prefix(':').unwrap_or("");
+    Some((host, Some(port)))
+}
+
+/// Splits a query into keys and values. A key without a value counts as absent. A value that cannot
+/// be decoded stays as it is, because an unknown key may have any value.
+fn parse_query(query: &str) -> Vec<(String, String)> {
+    let mut options = Vec::new();
+    for pair in query.split('&') {
+        if let Some((key, value)) = pair.split_once('=') {
+            let value = percent_decode(value).unwrap_or_else(|| value.to_owned());
+            options.push((key.to_owned(), value));
+        }
+    }
+    options
+}
+
+/// Removes what may be the user, the password and the query from a text that was meant as a URI,
+/// even if it is not a valid one.
 pub fn without_secrets(text: &str) -> String {
     if let Ok(uri) = Uri::parse(text, "") {
         return uri.shown;
     }
-    let (scheme, rest) = text.split_at(text.find("://").map_or(0, |at| at + 3));
+
+    let scheme_len = text.find("://").map_or(0, |at| at + "://".len());
+    let (scheme, after_scheme) = text.split_at(scheme_len);
     // A password ends at the last `@`, and a query begins at the first `?`. Either may contain the
-    // other's sign.
-    let place =
-        rest.get(rest.rfind('@').map_or(0, |at| at + 1)..rest.find('?').unwrap_or(rest.len()));
-    format!("{scheme}{}", place.unwrap_or_default())
+    // other's sign, and then nothing is shown.
+    let host_start = after_scheme.rfind('@').map_or(0, |at| at + 1);
+    let query_start = after_scheme.find('?').unwrap_or(after_scheme.len());
+    let location = after_scheme.get(host_start..query_start).unwrap_or_default();
+    format!("{scheme}{location}")
 }
 
 impl std::fmt::Debug for Uri {
@@ -154,13 +190,15 @@ impl FromStr for Uri {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        match Self::parse(text, "/")? {
-            uri if uri.host.is_empty() => Err("the host is missing".to_owned()),
-            uri => Ok(uri),
+        let uri = Self::parse(text, "/")?;
+        if uri.host.is_empty() {
+            return Err("the host is missing".to_owned());
         }
+        Ok(uri)
     }
 }
 
-fn decode(text: &str, what: &str) -> Result<String, String> {
-    percent_decode(text).ok_or_else(|| format!("the {what} is not percent-encoded UTF-8"))
+/// Percent-decodes a part of a URI. An error names the part, but does not quote it.
+fn decode(text: &str, part_name: &str) -> Result<String, String> {
+    percent_decode(text).ok_or_else(|| format!("the {part_name} is not percent-encoded UTF-8"))
 }

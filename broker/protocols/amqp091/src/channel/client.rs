@@ -9,18 +9,20 @@ use warren_session::session::{Confirm, Session};
 /// Protocol extensions that the client supports, from the client-properties in connection.start-ok.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Capabilities {
+    /// The client understands a basic.cancel from the broker.
     pub(crate) consumer_cancel_notify: bool,
+    /// The client expects connection.close, not just a closed socket, after a failed login.
     pub(crate) authentication_failure_close: bool,
+    /// The client understands connection.blocked and connection.unblocked.
     pub(crate) connection_blocked: bool,
 }
 
 impl Capabilities {
-    pub(crate) fn of(properties: &Table) -> Self {
-        let has = |name| {
-            let Some(Value::Table(capabilities)) = properties.get("capabilities") else {
-                return false;
-            };
-            matches!(capabilities.get(name), Some(Value::Bool(true)))
+    pub(crate) fn from_client_properties(properties: &Table) -> Self {
+        let Some(Value::Table(capabilities)) = properties.get("capabilities") else {
+            return Self::default();
+        };
+        let has = |name| matches!(capabilities.get(name), Some(Value::Bool(true)));
         };
         Self {
             consumer_cancel_notify: has("consumer_cancel_notify"),
@@ -33,12 +35,13 @@ impl Capabilities {
 /// The state that all channels of a connection share.
 pub(crate) struct Client {
     pub(crate) session: Session,
+    /// The maximum size of a frame in bytes, in both directions.
     pub(crate) frame_max: u32,
     pub(crate) capabilities: Capabilities,
     /// Number of bytes in partly received messages, over all channels.
     pub(crate) unfinished_bytes: usize,
-    /// The message that waits for the user's backend, and its channel. No frame is handled
-    /// meanwhile.
+    /// A message whose permission the user's backend has yet to decide, with its channel's number.
+    /// No frame is handled meanwhile.
     pub(crate) undecided: Option<(u16, Box<Message<'static>>)>,
     /// Buffer for the body parts of the current message, to save allocations.
     pub(crate) parts: Vec<Bytes>,

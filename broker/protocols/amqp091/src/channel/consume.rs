@@ -12,8 +12,9 @@ use super::waiting::{Reply, saturating_u32};
 
 /// The channel's consumer of direct replies. See [`warren_directory::direct_reply`].
 #[derive(Debug)]
-pub(super) struct Replies {
+pub(super) struct ReplyConsumer {
     tag: ShortStr,
+    /// Routes replies to this channel until it is dropped.
     registration: Registration,
     /// The reply-to name that replaces `amq.rabbitmq.reply-to` in requests.
     pub(super) name: String,
@@ -29,73 +30,87 @@ impl Channel {
         consume: Consume,
         no_wait: bool,
     ) -> Result<(), Fault> {
-        if self.consumers.contains_key(tag)
-            || self
-                .replies
-                .as_ref()
-                .is_some_and(|replies| replies.tag == *tag)
-        {
-            return Err(Fault::new(
-                ReplyCode::NotAllowed,
-                format!("attempt to reuse consumer tag '{tag}'"),
-            ));
+        if self.consumers.contains_key(tag) || self.is_reply_consumer(tag) {
+            let text = format!("attempt to reuse consumer tag '{tag}'");
+            return Err(Fault::new(ReplyCode::NotAllowed, text));
         }
         let tag = if tag.is_empty() {
             ShortStr::cut(&client.session.random_name("amq.ctag-"))
         } else {
             tag.detach()
         };
-        let reply = Method::BasicConsumeOk {
+        if queue == QUEUE {
+            return self.consume_replies(client, tag, &consume, no_wait);
+        }
+
+        let queue = self.queue_name(queue)?;
+        let id = client.session.consume(self.id, &queue, &tag, consume)?;
+        let consume_ok = Method::BasicConsumeOk {
             consumer_tag: tag.clone(),
         };
-        if queue != QUEUE {
-            let id = client
-                .session
-                .consume(self.id, &self.queue_name(queue)?, &tag, consume)?;
-            self.consumers.insert(tag, id);
-            self.waiting = Some(Reply::with(reply, no_wait));
-            return Ok(());
-        }
+        self.consumers.insert(tag, id);
+        self.waiting = Some(Reply::method_unless(no_wait, consume_ok));
+        Ok(())
+    }
+
+    fn is_reply_consumer(&self, tag: &ShortStr) -> bool {
+        self.reply_consumer
+            .as_ref()
+            .is_some_and(|replies| replies.tag == *tag)
+    }
+
+    /// Starts the channel's consumer of direct replies. It has no queue, so the client is answered
+    /// at once.
+    fn consume_replies(
+        &mut self,
+        client: &mut Client,
+        tag: ShortStr,
+        consume: &Consume,
+        no_wait: bool,
+    ) -> Result<(), Fault> {
         if !consume.no_ack {
             return Err(Fault::new(
                 ReplyCode::PreconditionFailed,
                 "reply consumer cannot acknowledge",
             ));
         }
-        if self.replies.is_some() {
+        if self.reply_consumer.is_some() {
             return Err(Fault::new(
                 ReplyCode::PreconditionFailed,
                 "reply consumer already set",
             ));
         }
+
         let registration = client.session.consume_replies(self.id);
-        self.replies = Some(Replies {
-            tag,
+        self.reply_consumer = Some(ReplyConsumer {
+            tag: tag.clone(),
             name: registration.token.name(),
             registration,
         });
         if !no_wait {
-            client.reply(self.id.number, &reply);
+            let consume_ok = Method::BasicConsumeOk { consumer_tag: tag };
+            client.reply(self.id.number, &consume_ok);
         }
         Ok(())
     }
 
+    /// Handles basic.cancel: asks the session to end the consumer with this tag.
     pub(super) fn cancel(&mut self, client: &mut Client, tag: &ShortStr, no_wait: bool) {
-        self.replies.take_if(|replies| replies.tag == *tag);
+        if self.is_reply_consumer(tag) {
+            self.reply_consumer = None;
+        }
+
         // An unknown tag is no error, and no consumer has the id 0.
         let id = self.consumers.get(tag).copied().unwrap_or(0);
-        self.ask(
-            client,
-            Request::Cancel(id),
-            Reply::Cancelled {
-                consumer_tag: tag.detach(),
-                no_wait,
-            },
-        );
+        let reply = Reply::Cancelled {
+            consumer_tag: tag.detach(),
+            no_wait,
+        };
+        self.ask(client, Request::Cancel(id), reply);
     }
 
-    /// Tells the client that the broker has ended a consumer. After a timeout, a client that cannot
-    /// be told loses its channel.
+    /// Tells the client with basic.cancel that the broker has ended a consumer. If the client does
+    /// not understand that, and the cause is an `error` such as a timeout, the channel fails.
     pub(crate) fn on_consumer_ended(
         &mut self,
         client: &mut Client,
@@ -106,7 +121,10 @@ impl Channel {
             return Ok(());
         }
         if !client.capabilities.consumer_cancel_notify {
-            return error.map_or(Ok(()), |refusal| Err(refusal.into()));
+            return match error {
+                Some(refusal) => Err(refusal.into()),
+                None => Ok(()),
+            };
         }
         let cancel = Method::BasicCancel {
             consumer_tag: ShortStr::cut(tag),
@@ -119,36 +137,43 @@ impl Channel {
     /// Sends a message to a consumer, or as the answer to basic.get. Drops a direct reply for a
     /// cancelled consumer.
     pub(super) fn deliver(&mut self, client: &mut Client, parcel: Parcel) {
-        let (ready, replies) = match (&parcel, &self.replies) {
-            (Parcel::Delivery(_), _) => (None, None),
-            (Parcel::Got { ready, .. }, _) => (Some(saturating_u32(*ready)), None),
-            (Parcel::Reply(it), Some(replies)) if replies.registration.token == it.reply.token => {
-                (None, Some(replies))
-            }
-            (Parcel::Reply(_), _) => return,
-        };
+        // Set for the answer to basic.get: the number of messages that remain in the queue.
+        let mut message_count = None;
+        // Set for a direct reply.
+        let mut reply_consumer = None;
+        match &parcel {
+            Parcel::Delivery(_) => {}
+            Parcel::Got { ready, .. } => message_count = Some(saturating_u32(*ready)),
+            Parcel::Reply(accepted) => match &self.reply_consumer {
+                Some(replies) if replies.registration.token == accepted.reply.token => {
+                    reply_consumer = Some(replies);
+                }
+                _ => return,
+            },
+        }
+
         let number = self.id.number;
         let frame_max = client.frame_max;
         client
             .session
             .deliver(self.id, parcel, |out, consumer, tag, content| {
-                let (consumer, exchange, key) = match replies {
+                let (consumer, exchange, key) = match reply_consumer {
                     Some(replies) => (replies.tag.as_bytes(), &[][..], replies.name.as_bytes()),
                     None => (consumer.as_bytes(), content.exchange, content.routing_key),
                 };
-                let again = content.attempt.is_redelivered;
+                let is_redelivered = content.attempt.is_redelivered;
                 let properties = content.properties();
                 let body = content.body();
-                if let Some(ready) = ready {
+                if let Some(message_count) = message_count {
                     self.waiting = None;
                     output::put_get_ok(
                         out,
                         number,
                         tag,
-                        again,
+                        is_redelivered,
                         exchange,
                         key,
-                        ready,
+                        message_count,
                         &properties,
                         body,
                         frame_max,
@@ -159,7 +184,7 @@ impl Channel {
                         number,
                         consumer,
                         tag,
-                        again,
+                        is_redelivered,
                         exchange,
                         key,
                         &properties,
@@ -170,6 +195,8 @@ impl Channel {
             });
     }
 
+    /// Settles the delivery with this tag or, with `multiple`, all deliveries up to it. The tag 0
+    /// with `multiple` stands for all unsettled deliveries.
     pub(super) fn settle(
         &self,
         client: &mut Client,

@@ -1,6 +1,6 @@
 //! Translates the methods of the classes exchange and queue.
 
-use warren_codec::amqp091::{Fault, Method, ReplyCode};
+use warren_codec::amqp091::{Fault, Method, ReplyCode, Table};
 use warren_directory::direct_reply::{QUEUE, is_reply_name};
 use warren_machines::metadata::Destination;
 use warren_model::name::QueueName;
@@ -12,185 +12,230 @@ use super::Channel;
 use super::client::Client;
 use super::waiting::Reply;
 
+/// The arguments that the methods to bind and to unbind have in common.
+struct BindArguments<'a> {
+    /// The name of the source exchange.
+    source: &'a str,
+    /// The name of the destination queue or exchange, as the client has sent it.
+    destination: &'a str,
+    routing_key: &'a str,
+    arguments: &'a Table,
+    /// Whether the binding is added. Otherwise it is removed.
+    is_bound: bool,
+}
+
 impl Channel {
+    /// Makes the request for a method that declares, deletes, binds or purges. Any other method is
+    /// a fault.
     pub(super) fn on_topology(
         &mut self,
         client: &mut Client,
         method: &Method,
     ) -> Result<(), Fault> {
-        let name: QueueName;
-        let (request, reply) = match *method {
+        match method {
             Method::ExchangeDeclare {
-                ref exchange,
-                ref kind,
+                exchange,
+                kind,
                 passive,
                 durable,
                 auto_delete,
                 internal,
                 no_wait,
-                ref arguments,
+                arguments,
             } => {
-                let new = NewExchange {
-                    name: exchange,
-                    kind,
-                    durable,
-                    auto_delete,
-                    internal,
-                    arguments,
-                };
-                let request = if passive {
+                let request = if *passive {
                     Request::InspectExchange(exchange)
                 } else {
-                    Request::DeclareExchange(new)
+                    Request::DeclareExchange(NewExchange {
+                        name: exchange,
+                        kind,
+                        durable: *durable,
+                        auto_delete: *auto_delete,
+                        internal: *internal,
+                        arguments,
+                    })
                 };
-                (request, Reply::with(Method::ExchangeDeclareOk {}, no_wait))
+                let reply = Reply::method_unless(*no_wait, Method::ExchangeDeclareOk {});
+                self.ask(client, request, reply);
             }
             Method::ExchangeDelete {
-                exchange: ref name,
+                exchange,
                 if_unused,
                 no_wait,
-            } => (
-                Request::DeleteExchange { name, if_unused },
-                Reply::with(Method::ExchangeDeleteOk {}, no_wait),
-            ),
-            Method::ExchangeBind {
-                ref destination,
-                ref source,
-                routing_key: ref key,
-                no_wait,
-                ref arguments,
-            }
-            | Method::ExchangeUnbind {
-                ref destination,
-                ref source,
-                routing_key: ref key,
-                no_wait,
-                ref arguments,
             } => {
-                let is_bound = matches!(method, Method::ExchangeBind { .. });
-                let reply = if is_bound {
-                    Method::ExchangeBindOk {}
-                } else {
-                    Method::ExchangeUnbindOk {}
+                let request = Request::DeleteExchange {
+                    name: exchange,
+                    if_unused: *if_unused,
                 };
-                let destination =
-                    Destination::Exchange((&*without_line_breaks(destination)).into());
-                (
-                    Request::Bind {
-                        source,
-                        destination,
-                        key,
-                        arguments,
-                        is_bound,
-                    },
-                    Reply::with(reply, no_wait),
-                )
+                let reply = Reply::method_unless(*no_wait, Method::ExchangeDeleteOk {});
+                self.ask(client, request, reply);
+            }
+            Method::ExchangeBind {
+                destination,
+                source,
+                routing_key,
+                no_wait,
+                arguments,
+            } => {
+                let bind = BindArguments {
+                    source,
+                    destination,
+                    routing_key,
+                    arguments,
+                    is_bound: true,
+                };
+                let reply = Reply::method_unless(*no_wait, Method::ExchangeBindOk {});
+                self.change_exchange_binding(client, &bind, reply);
+            }
+            Method::ExchangeUnbind {
+                destination,
+                source,
+                routing_key,
+                no_wait,
+                arguments,
+            } => {
+                let unbind = BindArguments {
+                    source,
+                    destination,
+                    routing_key,
+                    arguments,
+                    is_bound: false,
+                };
+                let reply = Reply::method_unless(*no_wait, Method::ExchangeUnbindOk {});
+                self.change_exchange_binding(client, &unbind, reply);
             }
             Method::QueueBind {
-                ref queue,
-                exchange: ref source,
-                ref routing_key,
-                ref arguments,
-                ..
-            }
-            | Method::QueueUnbind {
-                ref queue,
-                exchange: ref source,
-                ref routing_key,
-                ref arguments,
+                queue,
+                exchange,
+                routing_key,
+                no_wait,
+                arguments,
             } => {
-                name = self.queue_name(&without_line_breaks(queue))?;
-                // If both the queue name and the routing key are empty, the key is the name of the
-                // last declared queue.
-                let key = if queue.is_empty() && routing_key.is_empty() {
-                    &*name
-                } else {
-                    routing_key.as_str()
+                let bind = BindArguments {
+                    source: exchange,
+                    destination: queue,
+                    routing_key,
+                    arguments,
+                    is_bound: true,
                 };
-                let (is_bound, reply) = match *method {
-                    Method::QueueBind { no_wait, .. } => {
-                        (true, Reply::with(Method::QueueBindOk {}, no_wait))
-                    }
-                    _ => (false, Reply::Method(Method::QueueUnbindOk {})),
+                let reply = Reply::method_unless(*no_wait, Method::QueueBindOk {});
+                self.change_queue_binding(client, &bind, reply)?;
+            }
+            Method::QueueUnbind {
+                queue,
+                exchange,
+                routing_key,
+                arguments,
+            } => {
+                let unbind = BindArguments {
+                    source: exchange,
+                    destination: queue,
+                    routing_key,
+                    arguments,
+                    is_bound: false,
                 };
-                let destination = Destination::Queue(name.clone());
-                (
-                    Request::Bind {
-                        source,
-                        destination,
-                        key,
-                        arguments,
-                        is_bound,
-                    },
-                    reply,
-                )
+                let reply = Reply::Method(Method::QueueUnbindOk {});
+                self.change_queue_binding(client, &unbind, reply)?;
             }
             Method::QueueDeclare {
-                ref queue,
+                queue,
                 passive,
                 durable,
                 exclusive,
                 auto_delete,
                 no_wait,
-                ref arguments,
+                arguments,
             } => {
-                // In a passive declaration, an empty name does not stand for the last declared
+                // Even in a passive declaration, an empty name does not stand for the last declared
                 // queue.
-                name = QueueName::from(&*without_line_breaks(queue));
-                let new = NewQueue {
-                    name: &name,
-                    durable,
-                    exclusive,
-                    auto_delete,
-                    arguments,
-                };
+                let name = QueueName::from(&*without_line_breaks(queue));
+                let is_counted = !no_wait;
                 // The names of direct reply-to belong to no real queue.
-                match passive || *name == *QUEUE || is_reply_name(&name) {
-                    true => (
-                        Request::InspectQueue {
-                            name: &name,
-                            is_counted: !no_wait,
-                        },
-                        Reply::unless(no_wait),
-                    ),
-                    false => (
-                        Request::DeclareQueue {
-                            new,
-                            is_counted: !no_wait,
-                        },
-                        Reply::unless(no_wait),
-                    ),
-                }
+                let request = if *passive || *name == *QUEUE || is_reply_name(&name) {
+                    Request::InspectQueue {
+                        name: &name,
+                        is_counted,
+                    }
+                } else {
+                    let new = NewQueue {
+                        name: &name,
+                        durable: *durable,
+                        exclusive: *exclusive,
+                        auto_delete: *auto_delete,
+                        arguments,
+                    };
+                    Request::DeclareQueue { new, is_counted }
+                };
+                self.ask(client, request, Reply::by_answer_unless(*no_wait));
             }
-            Method::QueuePurge { ref queue, no_wait } => {
-                name = self.queue_name(queue)?;
-                (Request::Purge(&name), Reply::unless(no_wait))
+            Method::QueuePurge { queue, no_wait } => {
+                let name = self.queue_name(queue)?;
+                let reply = Reply::by_answer_unless(*no_wait);
+                self.ask(client, Request::Purge(&name), reply);
             }
             Method::QueueDelete {
-                ref queue,
+                queue,
                 if_unused,
                 if_empty,
                 no_wait,
             } => {
-                name = self.queue_name(&without_line_breaks(queue))?;
-                (
-                    Request::DeleteQueue(
-                        &name,
-                        Delete {
-                            if_unused,
-                            if_empty,
-                            ..Delete::default()
-                        },
-                    ),
-                    Reply::unless(no_wait),
-                )
+                let name = self.queue_name(&without_line_breaks(queue))?;
+                let conditions = Delete {
+                    if_unused: *if_unused,
+                    if_empty: *if_empty,
+                    ..Delete::default()
+                };
+                let reply = Reply::by_answer_unless(*no_wait);
+                self.ask(client, Request::DeleteQueue(&name, conditions), reply);
             }
             _ => {
-                return Err(Fault::new(
-                    ReplyCode::CommandInvalid,
-                    "unimplemented method",
-                ));
+                let text = "unimplemented method";
+                return Err(Fault::new(ReplyCode::CommandInvalid, text));
             }
+        }
+        Ok(())
+    }
+
+    /// Asks the session to add or remove a binding whose destination is an exchange.
+    fn change_exchange_binding(
+        &mut self,
+        client: &mut Client,
+        bind: &BindArguments<'_>,
+        reply: Reply,
+    ) {
+        let exchange = without_line_breaks(bind.destination);
+        let request = Request::Bind {
+            source: bind.source,
+            destination: Destination::Exchange((&*exchange).into()),
+            key: bind.routing_key,
+            arguments: bind.arguments,
+            is_bound: bind.is_bound,
+        };
+        self.ask(client, request, reply);
+    }
+
+    /// Asks the session to add or remove a binding whose destination is a queue.
+    fn change_queue_binding(
+        &mut self,
+        client: &mut Client,
+        bind: &BindArguments<'_>,
+        reply: Reply,
+    ) -> Result<(), Fault> {
+        let queue = self.queue_name(&without_line_breaks(bind.destination))?;
+        // If both the queue name and the routing key are empty, the key is the name of the last
+        // declared queue.
+        let key = if bind.destination.is_empty() && bind.routing_key.is_empty() {
+            &*queue
+        } else {
+            bind.routing_key
+        };
+
+        let request = Request::Bind {
+            source: bind.source,
+            destination: Destination::Queue(queue.clone()),
+            key,
+            arguments: bind.arguments,
+            is_bound: bind.is_bound,
         };
         self.ask(client, request, reply);
         Ok(())

@@ -26,12 +26,12 @@ pub(crate) enum Reply {
 impl Reply {
     /// Builds the reply from the session's [`Answer`] to the request, or sends none if the client
     /// has set no-wait.
-    pub(super) fn unless(no_wait: bool) -> Self {
+    pub(super) fn by_answer_unless(no_wait: bool) -> Self {
         if no_wait { Self::None } else { Self::ByAnswer }
     }
 
     /// Replies with `method`, unless the client has set no-wait.
-    pub(super) fn with(method: Method, no_wait: bool) -> Self {
+    pub(super) fn method_unless(no_wait: bool, method: Method) -> Self {
         if no_wait {
             Self::None
         } else {
@@ -60,30 +60,17 @@ impl Channel {
         let Some(reply) = self.waiting.take() else {
             return Ok(());
         };
-        let by_answer = match result.map_err(|refusal| Fault::from(refusal).of(self.method))? {
-            Answer::Queue {
-                name,
-                ready,
-                consumers,
-                ..
-            } => Some(Method::QueueDeclareOk {
-                queue: ShortStr::cut(self.last_queue.insert(name)),
-                message_count: saturating_u32(ready),
-                consumer_count: saturating_u32(consumers),
-            }),
-            Answer::Purged(messages) => Some(Method::QueuePurgeOk {
-                message_count: saturating_u32(messages),
-            }),
-            Answer::Deleted(messages) => Some(Method::QueueDeleteOk {
-                message_count: saturating_u32(messages),
-            }),
-            Answer::Empty => Some(Method::BasicGetEmpty {}),
-            Answer::Done => None,
-        };
+        let answer = result.map_err(|refusal| Fault::from(refusal).of(self.method_id))?;
+
+        // A declared queue is remembered even if the client gets no reply.
+        if let Answer::Queue { name, .. } = &answer {
+            self.last_queue = Some(name.clone());
+        }
+
         let method = match reply {
             Reply::None => None,
             Reply::Method(method) => Some(method),
-            Reply::ByAnswer => by_answer,
+            Reply::ByAnswer => reply_method(&answer),
             Reply::Cancelled {
                 consumer_tag,
                 no_wait,
@@ -96,5 +83,29 @@ impl Channel {
             client.reply(self.id.number, &method);
         }
         Ok(())
+    }
+}
+
+/// The method that tells the client the session's answer, if that answer carries anything.
+fn reply_method(answer: &Answer) -> Option<Method> {
+    match answer {
+        Answer::Queue {
+            name,
+            ready,
+            consumers,
+            ..
+        } => Some(Method::QueueDeclareOk {
+            queue: ShortStr::cut(name),
+            message_count: saturating_u32(*ready),
+            consumer_count: saturating_u32(*consumers),
+        }),
+        Answer::Purged(messages) => Some(Method::QueuePurgeOk {
+            message_count: saturating_u32(*messages),
+        }),
+        Answer::Deleted(messages) => Some(Method::QueueDeleteOk {
+            message_count: saturating_u32(*messages),
+        }),
+        Answer::Empty => Some(Method::BasicGetEmpty {}),
+        Answer::Done => None,
     }
 }

@@ -7,7 +7,7 @@ use warren_codec::amqp091::{Fault, Method, ReplyCode, Table, Value};
 use warren_machines::auth::Mechanism;
 use warren_session::session::{Limits, Session};
 
-/// connection.start.
+/// Builds connection.start, with the broker's properties, capabilities and login mechanisms.
 pub(super) fn start(session: &mut Session) -> Method {
     let greeting = session.greeting();
     let mechanisms: Vec<&str> = greeting
@@ -53,13 +53,14 @@ pub(super) struct Tuned {
 
 /// Checks that connection.tune-ok is within the limits that connection.tune has offered.
 pub(super) fn tune(limits: &Limits, channel_max: u16, frame_max: u32) -> Result<Tuned, Fault> {
-    negotiated("frame_max", frame_max, FRAME_MIN_SIZE, limits.frame_max)?;
-    negotiated(
+    check_negotiated("frame_max", frame_max, FRAME_MIN_SIZE, limits.frame_max)?;
+    check_negotiated(
         "channel_max",
         u32::from(channel_max),
         1,
         u32::from(limits.channel_max),
     )?;
+
     let channel_max = if channel_max == 0 {
         u16::MAX
     } else {
@@ -72,24 +73,19 @@ pub(super) fn tune(limits: &Limits, channel_max: u16, frame_max: u32) -> Result<
     })
 }
 
-/// Checks one negotiated value. 0 means no limit, in `offered` as well.
-fn negotiated(name: &str, value: u32, lowest: u32, offered: u32) -> Result<(), Fault> {
-    let refused = |relation: &str, bound: &str, limit: u32| {
-        let detail = if value == 0 {
-            "0 (no limit)".to_owned()
-        } else {
-            value.to_string()
-        };
-        let text = format!(
-            "negotiated {name} = {detail} is {relation} than the {bound} allowed value ({limit})"
-        );
-        Err(Fault::new(ReplyCode::NotAllowed, text))
-    };
-    if value != 0 && value < lowest {
-        refused("lower", "minimum", lowest)
-    } else if offered != 0 && (value == 0 || value > offered) {
-        refused("higher", "maximum", offered)
+/// Checks that the client's `value` for the limit `name` lies between `minimum` and what the broker
+/// has `offered`. 0 means no limit, in `offered` as well.
+fn check_negotiated(name: &str, value: u32, minimum: u32, offered: u32) -> Result<(), Fault> {
+    let is_unlimited = value == 0;
+    let violation = if !is_unlimited && value < minimum {
+        format!("lower than the minimum allowed value ({minimum})")
+    } else if offered != 0 && (is_unlimited || value > offered) {
+        format!("higher than the maximum allowed value ({offered})")
     } else {
-        Ok(())
-    }
+        return Ok(());
+    };
+
+    let note = if is_unlimited { " (no limit)" } else { "" };
+    let text = format!("negotiated {name} = {value}{note} is {violation}");
+    Err(Fault::new(ReplyCode::NotAllowed, text))
 }

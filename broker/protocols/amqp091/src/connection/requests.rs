@@ -14,9 +14,15 @@ use warren_session::session::limits::REQUESTS_MAX;
 use super::Connection;
 use crate::channel::Channel;
 
-/// Class and method ids of exchange.declare, exchange.bind, queue.declare, queue.bind,
-/// basic.consume and basic.get.
-const LIMITED: [(u16, u16); 6] = [(40, 10), (40, 30), (50, 10), (50, 20), (60, 20), (60, 70)];
+/// The class and method ids of the limited requests.
+const LIMITED_METHODS: [(u16, u16); 6] = [
+    (40, 10), // exchange.declare
+    (40, 30), // exchange.bind
+    (50, 10), // queue.declare
+    (50, 20), // queue.bind
+    (60, 20), // basic.consume
+    (60, 70), // basic.get
+];
 /// A request counts as in flight for this long at most, so that a queue without a leader does not
 /// block the other channels.
 const COUNTED_MS: u64 = 1_000;
@@ -24,11 +30,18 @@ const COUNTED_MS: u64 = 1_000;
 /// written to the logs.
 const WEIGHT_BYTES: usize = 4 << 10;
 
+/// A limited request that has started.
+#[derive(Clone, Copy, Debug)]
+struct StartedRequest {
+    channel: u16,
+    started_ms: u64,
+}
+
+/// The limited requests of one connection: those in flight, and those that wait for their turn.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    /// The channel and start time of each started request. A large request is listed several times.
-    /// Some requests may have been answered already.
-    started: Vec<(u16, u64)>,
+    /// A large request is listed several times. Some requests may have been answered already.
+    started: Vec<StartedRequest>,
     /// The channels whose next frame is a request that could not start.
     waiting: VecDeque<u16>,
     /// The channel whose request may start next, because it was just taken from `waiting`.
@@ -42,29 +55,34 @@ impl Requests {
 }
 
 impl Connection {
-    /// Whether the frame may be handled now. If not, its channel must buffer it until
-    /// [`Connection::next_waiting_request`] returns the channel.
-    pub(super) fn may_start(&mut self, frame: &Frame) -> bool {
-        if frame.kind != Kind::Method
-            || !peek_id(&frame.payload).is_some_and(|id| LIMITED.contains(&id))
-        {
+    /// Returns whether the frame may be handled now, and counts it as in flight if it is a limited
+    /// request. Otherwise its channel must buffer it until [`Connection::next_waiting_request`]
+    /// returns the channel.
+    pub(super) fn try_admit(&mut self, frame: &Frame) -> bool {
+        let is_limited = frame.kind == Kind::Method
+            && peek_id(&frame.payload).is_some_and(|id| LIMITED_METHODS.contains(&id));
+        if !is_limited {
             return true;
         }
+
         let number = frame.channel;
-        let has_turn = self.requests.next.take() == Some(number) || !self.requests.has_waiting();
+        let next_channel = self.requests.next.take();
+        let has_turn = next_channel == Some(number) || !self.requests.has_waiting();
         if !has_turn || !self.has_room_for_request() {
             if !self.requests.waiting.contains(&number) {
                 self.requests.waiting.push_back(number);
             }
             return false;
         }
+
         let mut started = std::mem::take(&mut self.requests.started);
         started.retain(|request| self.is_in_flight(request));
+        let request = StartedRequest {
+            channel: number,
+            started_ms: self.client.session.now_ms(),
+        };
         let weight = REQUESTS_MAX.min(1 + frame.payload.len() / WEIGHT_BYTES);
-        started.extend(std::iter::repeat_n(
-            (number, self.client.session.now_ms()),
-            weight,
-        ));
+        started.extend(std::iter::repeat_n(request, weight));
         self.requests.started = started;
         true
     }
@@ -92,8 +110,9 @@ impl Connection {
         in_flight.count() < self.client.session.requests_max()
     }
 
-    fn is_in_flight(&self, (number, since_ms): &(u16, u64)) -> bool {
-        self.client.session.now_ms() < since_ms + COUNTED_MS
-            && self.channels.get(number).is_some_and(Channel::is_waiting)
+    /// Whether a request still counts towards the limit: it is recent, and its channel waits.
+    fn is_in_flight(&self, request: &StartedRequest) -> bool {
+        let is_recent = self.client.session.now_ms() < request.started_ms + COUNTED_MS;
+        is_recent && self.channels.get(&request.channel).is_some_and(Channel::is_waiting)
     }
 }

@@ -19,7 +19,9 @@ pub(super) const HEADER_ROOM: usize = 2 * FRAME_OVERHEAD + HEAD_LEN;
 /// A content header with undecoded properties.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
+    /// The class of the method that the content belongs to: [`BASIC_CLASS`] in a valid frame.
     pub class: u16,
+    /// The total size in bytes of the payloads of the body frames that follow.
     pub body_size: u64,
     /// The property flags and values exactly as on the wire;
     /// [`warren_model::types::peek_properties`] validates them.
@@ -28,6 +30,9 @@ pub struct Header {
 
 impl Header {
     /// Decodes a header frame's payload. The weight, which is always 0, is ignored.
+    ///
+    /// # Errors
+    /// Fails if the payload ends before the properties begin.
     #[inline]
     pub fn decode(payload: &Bytes) -> Result<Self, Error> {
         let mut reader = Reader::new(payload);
@@ -50,7 +55,7 @@ impl Header {
 #[inline]
 fn put_header(out: &mut BytesMut, class: u16, body_size: u64, properties: &[u8]) {
     out.put_u16(class);
-    out.put_u16(0);
+    out.put_u16(0); // The weight.
     out.put_u64(body_size);
     out.put_slice(properties);
 }
@@ -70,13 +75,14 @@ pub fn put_content(
     frame::put_framed(out.buffer(), Kind::Header, channel, |out| {
         put_header(out, BASIC_CLASS, body.len() as u64, properties);
     });
+
     let payload_max = frame_max.max(FRAME_MIN_SIZE) as usize - FRAME_OVERHEAD;
-    let mut at = 0;
-    while at < body.len() {
-        let end = body.len().min(at + payload_max);
-        frame::put_head(out.buffer(), Kind::Body, channel, end - at);
-        out.share(body.slice(at..end));
+    let mut start = 0;
+    while start < body.len() {
+        let end = body.len().min(start + payload_max);
+        frame::put_head(out.buffer(), Kind::Body, channel, end - start);
+        out.share(body.slice(start..end));
         out.buffer().put_u8(FRAME_END);
-        at = end;
+        start = end;
     }
 }

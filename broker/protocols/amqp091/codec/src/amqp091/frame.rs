@@ -22,16 +22,30 @@ pub const FRAME_MIN_SIZE: u32 = 4096;
 /// What a client sends first: AMQP 0-9-1.
 pub const PROTOCOL_HEADER: [u8; 8] = *b"AMQP\x00\x00\x09\x01";
 
+/// A whole heartbeat frame: on channel 0, and without a payload.
 pub const HEARTBEAT: [u8; FRAME_OVERHEAD] = [Kind::Heartbeat as u8, 0, 0, 0, 0, 0, 0, FRAME_END];
 
+/// The size of what precedes the payload: kind, channel and size.
 const HEAD_LEN: usize = 7;
+/// The position of the size in a frame.
+const SIZE_OFFSET: usize = 3;
 
+/// The class and method ids of basic.ack, basic.reject and basic.nack, as on the wire.
+const BASIC_ACK: &[u8] = &[0, 60, 0, 80];
+const BASIC_REJECT: &[u8] = &[0, 60, 0, 90];
+const BASIC_NACK: &[u8] = &[0, 60, 0, 120];
+
+/// The type of a frame, which is its first octet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Kind {
+    /// A method with its arguments.
     Method = 1,
+    /// A content header: a message's size and properties.
     Header = 2,
+    /// A part of a message's body.
     Body = 3,
+    /// A sign of life, without a payload.
     Heartbeat = 8,
 }
 
@@ -48,9 +62,12 @@ impl Kind {
     }
 }
 
+/// A frame whose payload is not decoded yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
+    /// What the payload holds.
     pub kind: Kind,
+    /// The channel's number; 0 for the connection itself.
     pub channel: u16,
     /// The frame's payload: a slice of the buffer the frame was read into.
     pub payload: Bytes,
@@ -59,29 +76,36 @@ pub struct Frame {
 /// A framing error. The stream cannot be read further, and the connection is closed with 501.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The payload is too large. `size` and `max` count payload bytes, without the frame's
-    /// overhead.
+    /// The payload is too large.
     #[error("{{frame_too_large,{size},{max}}}")]
-    TooLarge { size: u32, max: u32 },
+    TooLarge {
+        /// The payload's size in bytes.
+        size: u32,
+        /// The largest payload that `frame_max` allows, in bytes.
+        max: u32,
+    },
+    /// The frame begins with this octet, which is no [`Kind`].
     #[error("unknown_frame: type {0}")]
     UnknownKind(u8),
+    /// The frame ends with this octet instead of [`FRAME_END`].
     #[error("{{invalid_frame_end_marker,{0}}}")]
     BadEnd(u8),
 }
 
 /// Whether `input` begins with a method other than basic.ack, basic.reject and basic.nack.
 pub fn is_request(input: &[u8]) -> bool {
-    let is_method = input
-        .first()
-        .is_some_and(|octet| Kind::from_octet(*octet) == Some(Kind::Method));
-    is_method
-        && !matches!(
-            input.get(HEAD_LEN..HEAD_LEN + 4),
-            None | Some([0, 60, 0, 80 | 90 | 120])
-        )
+    let Some(method_id) = input.get(HEAD_LEN..HEAD_LEN + 4) else {
+        return false;
+    };
+    let is_method = Kind::from_octet(input[0]) == Some(Kind::Method);
+    is_method && !matches!(method_id, BASIC_ACK | BASIC_REJECT | BASIC_NACK)
 }
 
-/// Takes one frame off the front of `buffer`. See [`peek`].
+/// Takes one frame off the front of `buffer`, without a copy. Returns `None` if the frame is
+/// incomplete. `frame_max` limits its size as in [`peek`].
+///
+/// # Errors
+/// Fails if the frame has an unknown kind, is too large, or has the wrong end octet.
 #[inline]
 pub fn decode(buffer: &mut BytesMut, frame_max: u32) -> Result<Option<Frame>, Error> {
     let Some((kind, channel, payload)) = peek(buffer, frame_max)? else {
@@ -107,6 +131,9 @@ pub type Peeked<'a> = (Kind, u16, &'a [u8]);
 /// eight bytes more than the specification allows, because some clients do not count the overhead.
 /// Zero does not mean "no limit" here. Kind and size are checked as soon as they arrive, so a
 /// caller never buffers more than `frame_max` + 8 bytes for a frame.
+///
+/// # Errors
+/// Fails if the frame has an unknown kind, is too large, or has the wrong end octet.
 #[inline]
 pub fn peek(buffer: &[u8], frame_max: u32) -> Result<Option<Peeked<'_>>, Error> {
     let Some(&octet) = buffer.first() else {
@@ -148,6 +175,7 @@ pub fn put_heartbeat(out: &mut BytesMut) {
     out.put_slice(&HEARTBEAT);
 }
 
+/// Appends the start of a frame whose payload has `size` bytes.
 #[inline]
 pub(super) fn put_head(out: &mut BytesMut, kind: Kind, channel: u16, size: usize) {
     let size = u32::try_from(size).expect("no payload is built near four gigabytes");
@@ -168,6 +196,6 @@ pub(super) fn put_framed(
     fill(out);
     let size = u32::try_from(out.len() - start - HEAD_LEN)
         .expect("no payload is built near four gigabytes");
-    out[start + 3..start + HEAD_LEN].copy_from_slice(&size.to_be_bytes());
+    out[start + SIZE_OFFSET..start + HEAD_LEN].copy_from_slice(&size.to_be_bytes());
     out.put_u8(FRAME_END);
 }

@@ -14,18 +14,30 @@ use super::wire::{Field, Writer};
 /// Why a method frame's payload cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
+    /// No method has these ids.
     #[error("unimplemented method {class}.{method}")]
-    Unknown { class: u16, method: u16 },
+    Unknown {
+        /// The class id.
+        class: u16,
+        /// The method id within the class.
+        method: u16,
+    },
+    /// A short string is not UTF-8.
     #[error("Malformed UTF-8 in shortstr")]
     MalformedUtf8,
+    /// The payload ends before the last argument does.
     #[error("cannot decode the arguments: they end too early")]
     Truncated,
+    /// The payload goes on after the last argument.
     #[error("cannot decode the arguments: bytes are left over after the last")]
     Trailing,
+    /// A value in a table has this unknown type tag.
     #[error("cannot decode the arguments: unknown field type {0}")]
     UnknownFieldType(u8),
+    /// Tables or arrays are nested beyond the decoder's limit.
     #[error("cannot decode the arguments: tables are nested too deep")]
     TooDeep,
+    /// A table has more values than the decoder allows.
     #[error(
         "a table has more than {} values",
         warren_model::types::table::VALUES_MAX
@@ -53,7 +65,8 @@ pub trait Source<T> {
     fn draw(&mut self) -> T;
 }
 
-/// `Name = (class, method, "class.method" [, content]) [reserved] { fields } [reserved]`
+/// Defines [`Method`] with its decoder and encoder, from a list of entries of the form
+/// `Name = (class, method, "class.method" [, content]) [reserved] { fields } [reserved];`
 ///
 /// The type of a field is its wire type: `bool` bit, `u8` octet, `u16` short, `u32` long, `u64`
 /// longlong, `ShortStr` shortstr, `Bytes` longstr, `Table` table. Reserved arguments only come
@@ -63,9 +76,16 @@ macro_rules! methods {
         $name:ident = ($class:literal, $method:literal, $text:literal $(, $content:ident)?)
         $([$($before:ty),+])? { $($field:ident: $type:ty),* $(,)? } $([$($after:ty),+])?;
     )*) => {
+        /// A method with its arguments, which have their names from the specification.
         #[derive(Debug, Clone, PartialEq, Eq)]
         pub enum Method {
-            $($name { $($field: $type),* },)*
+            $(
+                #[doc = concat!("The method `", $text, "`.")]
+                $name {$(
+                    #[doc = concat!("The argument `", stringify!($field), "`.")]
+                    $field: $type
+                ),*},
+            )*
         }
 
         /// Class id, method id and name of every method, in the order of the ids.
@@ -73,11 +93,18 @@ macro_rules! methods {
 
         impl Method {
             /// Decodes a method frame's payload, which must hold the method and nothing else.
+            ///
+            /// # Errors
+            /// Fails if the method is unknown or its arguments are malformed.
             pub fn decode(payload: &Bytes) -> Result<Self, Error> {
                 Self::read(Reader::new(payload))
             }
 
-            /// Like [`Method::decode`], at the small cost that a client may cause before its login.
+            /// Decodes a method frame's payload with a limit on the number of values in its tables,
+            /// so that a client can cause little work before its login.
+            ///
+            /// # Errors
+            /// Fails if the method is unknown, or its arguments are malformed or beyond the limit.
             pub fn decode_limited(payload: &Bytes) -> Result<Self, Error> {
                 Self::read(Reader::limited(payload))
             }
@@ -165,15 +192,27 @@ macro_rules! methods {
 
 methods! {
     ConnectionStart = (10, 10, "connection.start") {
-        version_major: u8, version_minor: u8, server_properties: Table, mechanisms: Bytes, locales: Bytes,
+        version_major: u8,
+        version_minor: u8,
+        server_properties: Table,
+        mechanisms: Bytes,
+        locales: Bytes,
     };
     ConnectionStartOk = (10, 11, "connection.start-ok") {
         client_properties: Table, mechanism: ShortStr, response: Bytes, locale: ShortStr,
     };
     ConnectionSecure = (10, 20, "connection.secure") { challenge: Bytes };
     ConnectionSecureOk = (10, 21, "connection.secure-ok") { response: Bytes };
-    ConnectionTune = (10, 30, "connection.tune") { channel_max: u16, frame_max: u32, heartbeat: u16 };
-    ConnectionTuneOk = (10, 31, "connection.tune-ok") { channel_max: u16, frame_max: u32, heartbeat: u16 };
+    ConnectionTune = (10, 30, "connection.tune") {
+        channel_max: u16,
+        frame_max: u32,
+        heartbeat: u16,
+    };
+    ConnectionTuneOk = (10, 31, "connection.tune-ok") {
+        channel_max: u16,
+        frame_max: u32,
+        heartbeat: u16,
+    };
     ConnectionOpen = (10, 40, "connection.open") { virtual_host: ShortStr } [ShortStr, bool];
     ConnectionOpenOk = (10, 41, "connection.open-ok") {} [ShortStr];
     ConnectionClose = (10, 50, "connection.close") {
@@ -182,7 +221,10 @@ methods! {
     ConnectionCloseOk = (10, 51, "connection.close-ok") {};
     ConnectionBlocked = (10, 60, "connection.blocked") { reason: ShortStr };
     ConnectionUnblocked = (10, 61, "connection.unblocked") {};
-    ConnectionUpdateSecret = (10, 70, "connection.update-secret") { new_secret: Bytes, reason: ShortStr };
+    ConnectionUpdateSecret = (10, 70, "connection.update-secret") {
+        new_secret: Bytes,
+        reason: ShortStr,
+    };
     ConnectionUpdateSecretOk = (10, 71, "connection.update-secret-ok") {};
 
     ChannelOpen = (20, 10, "channel.open") {} [ShortStr];
@@ -200,26 +242,53 @@ methods! {
     AccessRequestOk = (30, 11, "access.request-ok") { ticket: u16 };
 
     ExchangeDeclare = (40, 10, "exchange.declare") [u16] {
-        exchange: ShortStr, kind: ShortStr, passive: bool, durable: bool, auto_delete: bool, internal: bool,
-        no_wait: bool, arguments: Table,
+        exchange: ShortStr,
+        kind: ShortStr,
+        passive: bool,
+        durable: bool,
+        auto_delete: bool,
+        internal: bool,
+        no_wait: bool,
+        arguments: Table,
     };
     ExchangeDeclareOk = (40, 11, "exchange.declare-ok") {};
-    ExchangeDelete = (40, 20, "exchange.delete") [u16] { exchange: ShortStr, if_unused: bool, no_wait: bool };
+    ExchangeDelete = (40, 20, "exchange.delete") [u16] {
+        exchange: ShortStr,
+        if_unused: bool,
+        no_wait: bool,
+    };
     ExchangeDeleteOk = (40, 21, "exchange.delete-ok") {};
     ExchangeBind = (40, 30, "exchange.bind") [u16] {
-        destination: ShortStr, source: ShortStr, routing_key: ShortStr, no_wait: bool, arguments: Table,
+        destination: ShortStr,
+        source: ShortStr,
+        routing_key: ShortStr,
+        no_wait: bool,
+        arguments: Table,
     };
     ExchangeBindOk = (40, 31, "exchange.bind-ok") {};
     ExchangeUnbind = (40, 40, "exchange.unbind") [u16] {
-        destination: ShortStr, source: ShortStr, routing_key: ShortStr, no_wait: bool, arguments: Table,
+        destination: ShortStr,
+        source: ShortStr,
+        routing_key: ShortStr,
+        no_wait: bool,
+        arguments: Table,
     };
     ExchangeUnbindOk = (40, 51, "exchange.unbind-ok") {};
 
     QueueDeclare = (50, 10, "queue.declare") [u16] {
-        queue: ShortStr, passive: bool, durable: bool, exclusive: bool, auto_delete: bool, no_wait: bool,
+        queue: ShortStr,
+        passive: bool,
+        durable: bool,
+        exclusive: bool,
+        auto_delete: bool,
+        no_wait: bool,
         arguments: Table,
     };
-    QueueDeclareOk = (50, 11, "queue.declare-ok") { queue: ShortStr, message_count: u32, consumer_count: u32 };
+    QueueDeclareOk = (50, 11, "queue.declare-ok") {
+        queue: ShortStr,
+        message_count: u32,
+        consumer_count: u32,
+    };
     QueueBind = (50, 20, "queue.bind") [u16] {
         queue: ShortStr, exchange: ShortStr, routing_key: ShortStr, no_wait: bool, arguments: Table,
     };
@@ -238,7 +307,12 @@ methods! {
     BasicQos = (60, 10, "basic.qos") { prefetch_size: u32, prefetch_count: u16, global: bool };
     BasicQosOk = (60, 11, "basic.qos-ok") {};
     BasicConsume = (60, 20, "basic.consume") [u16] {
-        queue: ShortStr, consumer_tag: ShortStr, no_local: bool, no_ack: bool, exclusive: bool, no_wait: bool,
+        queue: ShortStr,
+        consumer_tag: ShortStr,
+        no_local: bool,
+        no_ack: bool,
+        exclusive: bool,
+        no_wait: bool,
         arguments: Table,
     };
     BasicConsumeOk = (60, 21, "basic.consume-ok") { consumer_tag: ShortStr };
@@ -251,11 +325,19 @@ methods! {
         reply_code: u16, reply_text: ShortStr, exchange: ShortStr, routing_key: ShortStr,
     };
     BasicDeliver = (60, 60, "basic.deliver", content) {
-        consumer_tag: ShortStr, delivery_tag: u64, redelivered: bool, exchange: ShortStr, routing_key: ShortStr,
+        consumer_tag: ShortStr,
+        delivery_tag: u64,
+        redelivered: bool,
+        exchange: ShortStr,
+        routing_key: ShortStr,
     };
     BasicGet = (60, 70, "basic.get") [u16] { queue: ShortStr, no_ack: bool };
     BasicGetOk = (60, 71, "basic.get-ok", content) {
-        delivery_tag: u64, redelivered: bool, exchange: ShortStr, routing_key: ShortStr, message_count: u32,
+        delivery_tag: u64,
+        redelivered: bool,
+        exchange: ShortStr,
+        routing_key: ShortStr,
+        message_count: u32,
     };
     BasicGetEmpty = (60, 72, "basic.get-empty") {} [ShortStr];
     BasicAck = (60, 80, "basic.ack") { delivery_tag: u64, multiple: bool };

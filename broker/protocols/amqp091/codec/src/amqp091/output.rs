@@ -9,6 +9,7 @@ use super::content::{self, BASIC_CLASS};
 use super::frame::{self, Kind};
 use super::wire::Writer;
 
+// The ids of the methods within the class basic.
 const DELIVER: u16 = 60;
 const GET_OK: u16 = 71;
 const RETURN: u16 = 50;
@@ -41,11 +42,11 @@ pub fn put_deliver(
         &body,
     );
     put_basic(out, channel, DELIVER, |writer| {
-        put_short_bytes(writer.whole(), consumer_tag);
-        writer.whole().put_u64(delivery_tag);
+        put_short_bytes(writer.end_bits(), consumer_tag);
+        writer.end_bits().put_u64(delivery_tag);
         writer.put_bit(redelivered);
-        put_short_bytes(writer.whole(), exchange);
-        put_short_bytes(writer.whole(), routing_key);
+        put_short_bytes(writer.end_bits(), exchange);
+        put_short_bytes(writer.end_bits(), routing_key);
     });
     content::put_content(out, channel, properties, &body, frame_max);
 }
@@ -69,11 +70,11 @@ pub fn put_get_ok(
 ) {
     reserve(out, exchange.len() + routing_key.len(), properties, &body);
     put_basic(out, channel, GET_OK, |writer| {
-        writer.whole().put_u64(delivery_tag);
+        writer.end_bits().put_u64(delivery_tag);
         writer.put_bit(redelivered);
-        put_short_bytes(writer.whole(), exchange);
-        put_short_bytes(writer.whole(), routing_key);
-        writer.whole().put_u32(message_count);
+        put_short_bytes(writer.end_bits(), exchange);
+        put_short_bytes(writer.end_bits(), routing_key);
+        writer.end_bits().put_u32(message_count);
     });
     content::put_content(out, channel, properties, &body, frame_max);
 }
@@ -101,25 +102,29 @@ pub fn put_return(
         &body,
     );
     put_basic(out, channel, RETURN, |writer| {
-        writer.whole().put_u16(reply_code);
-        put_short_bytes(writer.whole(), reply_text);
-        put_short_bytes(writer.whole(), exchange);
-        put_short_bytes(writer.whole(), routing_key);
+        writer.end_bits().put_u16(reply_code);
+        put_short_bytes(writer.end_bits(), reply_text);
+        put_short_bytes(writer.end_bits(), exchange);
+        put_short_bytes(writer.end_bits(), routing_key);
     });
     content::put_content(out, channel, properties, &body, frame_max);
 }
 
-/// Reserves space in the tail, so that appending a message allocates at most once.
+/// Reserves space in the output's buffer, so that appending a message allocates at most once.
+/// `strings_len` is the total length of the method's short strings.
 fn reserve(out: &mut Output, strings_len: usize, properties: &[u8], body: &Bytes) {
-    let copied = if body.len() < SHARE_MIN {
+    // A large body is shared with the output, not copied into it.
+    let copied_body_len = if body.len() < SHARE_MIN {
         body.len()
     } else {
         0
     };
-    out.buffer()
-        .reserve(METHOD_ROOM + strings_len + content::HEADER_ROOM + properties.len() + copied);
+    let method_len = METHOD_ROOM + strings_len;
+    let content_len = content::HEADER_ROOM + properties.len() + copied_body_len;
+    out.buffer().reserve(method_len + content_len);
 }
 
+/// Appends the frame of a method of the class basic, whose arguments `fill` writes.
 fn put_basic(out: &mut Output, channel: u16, method: u16, fill: impl FnOnce(&mut Writer<'_>)) {
     frame::put_framed(out.buffer(), Kind::Method, channel, |out| {
         out.put_u16(BASIC_CLASS);

@@ -8,18 +8,24 @@ use warren_model::types::short_str::{LEN_MAX, ShortStr, cut_to};
 use super::frame;
 use super::method::{self, Method};
 
+/// Defines [`ReplyCode`] from entries of the form `Name = code "NAME" soft;` or `… hard;`.
 macro_rules! reply_codes {
     ($($name:ident = $code:literal $text:literal $hardness:ident;)*) => {
         /// The reply codes of AMQP 0-9-1.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[repr(u16)]
         pub enum ReplyCode {
-            $($name = $code,)*
+            $(
+                #[doc = concat!("`", $text, "`, a ", stringify!($hardness), " code.")]
+                $name = $code,
+            )*
         }
 
         impl ReplyCode {
+            /// All reply codes, in ascending order.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
+            /// The number on the wire, such as 404.
             pub const fn code(self) -> u16 {
                 self as u16
             }
@@ -31,6 +37,7 @@ macro_rules! reply_codes {
                 }
             }
 
+            /// The reply code with this number, if there is one.
             pub const fn from_code(code: u16) -> Option<Self> {
                 match code {
                     $($code => Some(Self::$name),)*
@@ -38,8 +45,8 @@ macro_rules! reply_codes {
                 }
             }
 
-            /// Whether it is a hard error, which always closes the connection. A soft error closes
-            /// a channel.
+            /// Whether the code is a hard error, which always closes the connection. A soft error
+            /// closes a channel.
             pub const fn is_hard(self) -> bool {
                 match self {
                     $(Self::$name => reply_codes!(@$hardness),)*
@@ -78,16 +85,18 @@ reply_codes! {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{} - {text}", code.name())]
 pub struct Fault {
+    /// The kind of error.
     pub code: ReplyCode,
     /// The explanation alone, without the code's name.
     pub text: String,
-    /// `class` and `method` identify the method that failed. Both are 0 if no method caused the
-    /// error.
+    /// The class id of the method that failed; 0 if no method caused the error.
     pub class: u16,
+    /// The method id of the method that failed; 0 if no method caused the error.
     pub method: u16,
 }
 
 impl Fault {
+    /// Creates a fault that is not attributed to a method.
     pub fn new(code: ReplyCode, text: impl Into<String>) -> Self {
         Self {
             code,
@@ -99,9 +108,8 @@ impl Fault {
 
     /// Attributes the fault to the method with this class id and method id.
     #[must_use]
-    pub fn of(mut self, (class, method): (u16, u16)) -> Self {
-        self.class = class;
-        self.method = method;
+    pub fn of(mut self, method_id: (u16, u16)) -> Self {
+        (self.class, self.method) = method_id;
         self
     }
 
@@ -119,6 +127,7 @@ impl Fault {
         ShortStr::cut(&text)
     }
 
+    /// The connection.close that reports this fault.
     pub fn connection_close(&self) -> Method {
         Method::ConnectionClose {
             reply_code: self.code.code(),
@@ -128,6 +137,7 @@ impl Fault {
         }
     }
 
+    /// The channel.close that reports this fault.
     pub fn channel_close(&self) -> Method {
         Method::ChannelClose {
             reply_code: self.code.code(),

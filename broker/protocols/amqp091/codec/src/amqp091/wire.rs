@@ -18,6 +18,7 @@ impl<'a> Writer<'a> {
         Self { out, bit: 0 }
     }
 
+    /// Appends a bit argument. Up to eight consecutive ones share an octet, the lowest bit first.
     pub(super) fn put_bit(&mut self, set: bool) {
         if self.bit == 0 {
             self.out.put_u8(0);
@@ -30,7 +31,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Ends the current run of bits, and returns the buffer for writing any other type.
-    pub(super) fn whole(&mut self) -> &mut BytesMut {
+    pub(super) fn end_bits(&mut self) -> &mut BytesMut {
         self.bit = 0;
         self.out
     }
@@ -42,6 +43,7 @@ pub(super) trait Field: Sized {
     fn write(&self, writer: &mut Writer<'_>);
 }
 
+/// Implements [`Field`] for each `type: how to read it, how to write it;`.
 macro_rules! fields {
     ($($field:ty: |$reader:ident| $read:expr, |$value:ident, $writer:ident| $write:expr;)*) => {$(
         impl Field for $field {
@@ -61,11 +63,12 @@ macro_rules! fields {
 
 fields! {
     bool: |reader| reader.bit(), |value, writer| writer.put_bit(*value);
-    u8: |reader| reader.octet(), |value, writer| writer.whole().put_u8(*value);
-    u16: |reader| reader.short(), |value, writer| writer.whole().put_u16(*value);
-    u32: |reader| reader.long(), |value, writer| writer.whole().put_u32(*value);
-    u64: |reader| reader.long_long(), |value, writer| writer.whole().put_u64(*value);
-    ShortStr: |reader| reader.short_str(), |value, writer| put_short_bytes(writer.whole(), value.as_bytes());
-    Bytes: |reader| reader.long_str(), |value, writer| put_long_bytes(writer.whole(), value);
-    Table: |reader| Table::read(reader), |value, writer| value.encode(writer.whole());
+    u8: |reader| reader.octet(), |value, writer| writer.end_bits().put_u8(*value);
+    u16: |reader| reader.short(), |value, writer| writer.end_bits().put_u16(*value);
+    u32: |reader| reader.long(), |value, writer| writer.end_bits().put_u32(*value);
+    u64: |reader| reader.long_long(), |value, writer| writer.end_bits().put_u64(*value);
+    ShortStr: |reader| reader.short_str(),
+        |value, writer| put_short_bytes(writer.end_bits(), value.as_bytes());
+    Bytes: |reader| reader.long_str(), |value, writer| put_long_bytes(writer.end_bits(), value);
+    Table: |reader| Table::read(reader), |value, writer| value.encode(writer.end_bits());
 }

@@ -14,6 +14,7 @@ use warren_proto::record::Outcome;
 use warren_session::session::describe::{ChannelInfo, LinkInfo, SessionInfo};
 use warren_session::session::{Answer, Buffered, Event, Parcel, Reason, Refusal, Request, Session};
 
+pub(crate) use self::attach::AccessCheck;
 use self::attach::{Link, Role};
 use self::incoming::{Delivery, Unconfirmed};
 use self::outgoing::{Transfers, Unsent};
@@ -32,7 +33,7 @@ mod window;
 
 /// The cost of attaching a link or of a request to the management node, in steps of a turn's work.
 const REQUEST_STEPS: usize = 100;
-/// Encoding or comparing this many bytes counts as one such step.
+/// Encoding or comparing this many bytes counts as one step of a turn's work.
 const BYTES_PER_STEP: usize = 16;
 
 /// The state that all channels of a connection share.
@@ -40,6 +41,7 @@ pub(crate) struct Client {
     pub(crate) session: Session,
     /// Maximum size of the frames that the client gets.
     pub(crate) frame_max: u32,
+    /// The memory that the channels take up, which counts towards the connection's budgets.
     pub(crate) buffered: Buffered,
     /// The bytes that the client has transferred since an alarm has closed its windows.
     bytes_despite_alarm: usize,
@@ -58,20 +60,24 @@ impl Client {
         }
     }
 
+    /// Appends a frame with this performative to the output.
     pub(crate) fn send<'a>(&mut self, channel: u16, performative: &impl Composite<'a>) {
         frame::put(self.session.output_mut().buffer(), channel, performative);
     }
 }
 
-/// A fault, and what it ends.
+/// Why a step on a link, such as an attach or a publish, has not succeeded.
 enum Failure {
+    /// A fault that detaches the link.
     Link(Fault),
+    /// A fault that ends the whole channel.
     Channel(Fault),
-    /// Nothing: the step is repeated when the user's backend has answered.
+    /// The user's backend has yet to decide on a permission. The step is repeated afterwards.
     Undecided,
 }
 
 impl Failure {
+    /// Fails with a fault that detaches the link.
     fn link<T>(condition: &'static str, text: impl AsRef<str>) -> Result<T, Self> {
         Err(Self::Link(Fault::new(condition, text)))
     }
@@ -88,35 +94,52 @@ impl From<Refusal> for Failure {
     }
 }
 
-/// The frame that is answered once the channel's request is done.
+/// Whether a step has left a request with the session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    /// The step has made a request, and the channel must wait for the session's answer.
+    AwaitsAnswer,
+    /// The step is complete.
+    Done,
+}
+
+/// What a channel waits for, while it holds further frames.
 enum Waiting {
+    /// The session's answer, to answer the client's begin.
     Begin,
-    /// The frame's body.
+    /// The session's answer, to continue the attach with this frame body.
     Attach(Bytes),
-    Detach {
-        handle: u32,
-        closed: bool,
+    /// The deletion of a link's temporary queue, to answer the client's detach.
+    Detach { handle: u32, closed: bool },
+    /// The session's answer to a request to the management node.
+    Management {
+        call: management::Call,
+        /// The handle of the link that carries the answer.
+        reply_handle: u32,
     },
-    /// A request to the management node, and the handle of the link for its answer.
-    Management(management::Call, u32),
-    /// None: the client must read its answers before it gets more.
+    /// Room in the output: the client must read its answers before it gets more.
     Reader,
-    /// The step that waits for the user's backend, with the attach frame's body or with the
-    /// message.
-    Undecided(Step, Bytes),
+    /// The decision of the user's backend, to repeat a step. The bytes are the attach frame's body,
+    /// or the message.
+    Undecided(UndecidedStep, Bytes),
 }
 
-enum Step {
+/// A step that is repeated when the user's backend has decided on a permission.
+enum UndecidedStep {
     Attach,
-    /// These two have the link's handle.
-    Publish(u32, Delivery),
-    Request(u32),
+    /// A publish on the link with this handle.
+    Publish { handle: u32, delivery: Delivery },
+    /// A request to the management node on the link with this handle.
+    Request { handle: u32 },
 }
 
+/// The state of one AMQP 1.0 session.
 pub(crate) struct Channel {
     pub(crate) id: ChannelId,
     windows: Windows,
+    /// The highest handle that a link may have.
     handle_max: u32,
+    /// The links, by handle.
     links: BTreeMap<u32, Box<Link>>,
     /// The handles of consumers' links, by consumer id.
     consumers: BTreeMap<u32, u32>,
@@ -128,14 +151,15 @@ pub(crate) struct Channel {
 }
 
 impl Channel {
+    /// Opens a channel for the client's begin, which is answered when the session has agreed.
     pub(crate) fn begin(client: &mut Client, number: u16, begin: &Begin) -> Result<Self, Fault> {
+        let uses_confirms = true;
+        let id = client.session.open_channel(number, uses_confirms)?;
+        let client_handle_max = begin.handle_max.unwrap_or(u32::MAX);
         Ok(Self {
-            id: client.session.open_channel(number, true)?,
+            id,
             windows: Windows::new(number, begin, client.session.is_alarmed()),
-            handle_max: begin
-                .handle_max
-                .unwrap_or(u32::MAX)
-                .min(client.session.limits().links_max - 1),
+            handle_max: client_handle_max.min(client.session.limits().links_max - 1),
             links: BTreeMap::new(),
             consumers: BTreeMap::new(),
             unconfirmed: Unconfirmed::default(),
@@ -145,14 +169,17 @@ impl Channel {
         })
     }
 
+    /// Whether a new frame must be held, because the channel waits or holds earlier frames.
     pub(crate) fn must_hold(&self) -> bool {
         self.waiting.is_some() || !self.held.is_empty()
     }
 
+    /// Whether the channel waits until the client has read earlier answers.
     pub(crate) fn awaits_reader(&self) -> bool {
         matches!(self.waiting, Some(Waiting::Reader))
     }
 
+    /// Whether the channel holds frames, and waits no longer.
     pub(crate) fn can_resume(&self) -> bool {
         self.waiting.is_none() && !self.held.is_empty()
     }
@@ -163,6 +190,7 @@ impl Channel {
         self.held.push_back(Bytes::copy_from_slice(body));
     }
 
+    /// Removes and returns the body of the oldest held frame.
     pub(crate) fn take_held(&mut self, client: &mut Client) -> Option<Bytes> {
         let body = self.held.pop_front()?;
         client.buffered.held -= size_of::<Bytes>() + body.len();
@@ -172,7 +200,8 @@ impl Channel {
         Some(body)
     }
 
-    /// For a channel that has just begun: takes the frames that its predecessor holds.
+    /// Takes over the frames that the `ended` channel with the same number holds. This channel must
+    /// just have begun.
     pub(crate) fn take_over_held(&mut self, ended: &mut Self) {
         self.held = std::mem::take(&mut ended.held);
     }
@@ -204,7 +233,7 @@ impl Channel {
         match event {
             Event::Deliver(_, Parcel::Delivery(delivery)) => {
                 if let Some(&handle) = self.consumers.get(&delivery.consumer) {
-                    self.send(client, handle, Unsent::Delivery(delivery))?;
+                    self.send_message(client, handle, Unsent::Delivery(delivery))?;
                 }
             }
             Event::Answered(_, result) => {
@@ -213,20 +242,17 @@ impl Channel {
                 }
             }
             Event::Granted(_, consumer, ready) => {
-                self.update(client, consumer, |link| link.on_granted(ready))
+                self.update_consumer_link(client, consumer, |link| link.on_granted(ready));
             }
             Event::Active(_, consumer, is_active) => {
-                self.update(client, consumer, |link| link.on_active(is_active))
+                self.update_consumer_link(client, consumer, |link| link.on_active(is_active));
             }
             Event::TimedOut(_, tags) => self.on_timed_out(client, tags),
             Event::Deliver(_, Parcel::Reply(reply)) => self.on_reply(client, reply)?,
             Event::ConsumerEnded(_, consumer, _, error) => {
                 if let Some(&handle) = self.consumers.get(&consumer) {
-                    self.detach(
-                        client,
-                        handle,
-                        &error.map_or_else(queue_deleted, Fault::from),
-                    );
+                    let fault = error.map_or_else(queue_deleted, Fault::from);
+                    self.detach(client, handle, &fault);
                 }
             }
             _ => {}
@@ -234,6 +260,7 @@ impl Channel {
         Ok(())
     }
 
+    /// Continues with what has waited for the session's answer. An error ends the channel.
     fn on_answer(
         &mut self,
         client: &mut Client,
@@ -247,11 +274,12 @@ impl Channel {
             }
             Waiting::Attach(body) => self.resume_attach(client, &body, result)?,
             Waiting::Detach { handle, closed } => self.answer_detach(client, handle, closed),
-            Waiting::Management(request, handle) => {
-                let answer = request.answer(&mut client.session, result)?;
+            Waiting::Management { call, reply_handle } => {
+                let answer = call.answer(&mut client.session, result)?;
                 client.session.add_work(answer.len() / BYTES_PER_STEP);
-                self.send(client, handle, Unsent::Answer(answer))?;
-                self.waiting = (client.session.requests_max() == 0).then_some(Waiting::Reader);
+                self.send_message(client, reply_handle, Unsent::Answer(answer))?;
+                let must_wait_for_reader = client.session.requests_max() == 0;
+                self.waiting = must_wait_for_reader.then_some(Waiting::Reader);
             }
             Waiting::Reader | Waiting::Undecided(..) => {}
         }
@@ -261,23 +289,24 @@ impl Channel {
     /// Repeats the step that has waited for the user's backend, if there is one. An error ends the
     /// channel.
     pub(crate) fn on_decided(&mut self, client: &mut Client) -> Result<(), Fault> {
-        match self
-            .waiting
-            .take_if(|waiting| matches!(waiting, Waiting::Undecided(..)))
-        {
-            Some(Waiting::Undecided(Step::Attach, body)) => {
-                self.resume_attach(client, &body, Ok(Answer::Done))
+        let (step, bytes) = match self.waiting.take() {
+            Some(Waiting::Undecided(step, bytes)) => (step, bytes),
+            other => {
+                self.waiting = other;
+                return Ok(());
             }
-            Some(Waiting::Undecided(Step::Publish(handle, delivery), message)) => {
-                self.receive(client, handle, |_, _| Ok(Some((delivery, message))))
+        };
+
+        match step {
+            UndecidedStep::Attach => self.resume_attach(client, &bytes, Ok(Answer::Done)),
+            UndecidedStep::Publish { handle, delivery } => {
+                self.receive(client, handle, |_, _| Ok(Some((delivery, bytes))))
             }
-            Some(Waiting::Undecided(Step::Request(handle), message)) => {
-                self.on_request(client, handle, &message)
-            }
-            _ => Ok(()),
+            UndecidedStep::Request { handle } => self.on_request(client, handle, &bytes),
         }
     }
 
+    /// The size of the frame or message that waits for the user's backend; 0 if there is none.
     pub(crate) fn undecided_bytes(&self) -> usize {
         if let Some(Waiting::Undecided(_, bytes)) = &self.waiting {
             bytes.len()
@@ -286,22 +315,24 @@ impl Channel {
         }
     }
 
+    /// Applies a flow to the windows and, if it has a handle, to that link. Then sends the messages
+    /// for which the client's window has room now.
     fn on_flow(&mut self, client: &mut Client, flow: &Flow<'_>) -> Result<(), Fault> {
         self.windows.on_flow(flow)?;
-        match flow.handle {
-            None if flow.echo => self.windows.send_flow(client, Flow::default()),
-            None => {}
-            Some(handle) => match &mut self
-                .links
-                .get_mut(&handle)
-                .ok_or_else(|| unattached(handle))?
-                .role
-            {
+
+        if let Some(handle) = flow.handle {
+            let Some(link) = self.links.get_mut(&handle) else {
+                return Err(unattached(handle));
+            };
+            match &mut link.role {
                 Role::Incoming(link) => link.on_flow(client, &mut self.windows, flow),
                 Role::Outgoing(link) => link.on_flow(client, &self.windows, flow),
                 Role::Detached => {}
-            },
+            }
+        } else if flow.echo {
+            self.windows.send_flow(client, Flow::default());
         }
+
         self.send_unsent(client)
     }
 
@@ -320,24 +351,23 @@ impl Channel {
 
     /// Sends end. Unsettled deliveries return to their queues and count as failed.
     pub(crate) fn end(&mut self, client: &mut Client, fault: Option<&Fault>) {
-        tracing::debug!(peer = %client.session.endpoints().peer, channel = self.id.number, ?fault, "session ended");
+        let peer = client.session.endpoints().peer;
+        tracing::debug!(%peer, channel = self.id.number, ?fault, "session ended");
         self.send_outcomes(client);
+
         client.session.close_channel(self.id, Outcome::Reject);
-        for queue in self
-            .links
-            .values()
-            .filter_map(|link| link.temporary.as_ref())
-        {
-            client
-                .session
-                .request(self.id, Request::DeleteTemporary(queue));
+        for link in self.links.values() {
+            if let Some(queue) = &link.temporary_queue {
+                let request = Request::DeleteTemporary(queue);
+                client.session.request(self.id, request);
+            }
         }
         client.session.drop_channel(self.id);
         let error = fault.map(Fault::error);
         client.send(self.id.number, &End { error });
     }
 
-    /// Takes what the channel holds off the connection's accounts.
+    /// Drops the channel, and subtracts its memory from the connection's budgets.
     pub(crate) fn forget(mut self, client: &mut Client) {
         while self.take_held(client).is_some() {}
         self.transfers.discard(&mut client.session, |_| true);
@@ -353,23 +383,22 @@ impl Channel {
         }
     }
 
+    /// The state of the channel and its links, for listings.
     pub(crate) fn describe(&self, client: &Client) -> ChannelInfo {
         let mut info = SessionInfo {
             handle_max: self.handle_max,
             ..self.windows.describe()
         };
         for link in self.links.values() {
-            let (links, own) = match &link.role {
+            let (list, details) = match &link.role {
                 Role::Incoming(incoming) => (&mut info.incoming_links, incoming.describe(client)),
                 Role::Outgoing(outgoing) => (&mut info.outgoing_links, outgoing.describe()),
                 Role::Detached => continue,
             };
-            let name = link.name.clone();
-            let address = link.address.clone();
-            links.push(LinkInfo {
-                name,
-                address,
-                ..own
+            list.push(LinkInfo {
+                name: link.name.clone(),
+                address: link.address.clone(),
+                ..details
             });
         }
         ChannelInfo {
@@ -381,6 +410,7 @@ impl Channel {
     }
 }
 
+/// The fault for a frame that names a handle without a suitable link.
 fn unattached(handle: u32) -> Fault {
     Fault::new(
         UNATTACHED_HANDLE,

@@ -13,7 +13,7 @@ use warren_session::session::{
 };
 
 use crate::OFFER;
-use crate::channel::{Channel, Client};
+use crate::channel::{AccessCheck, Channel, Client};
 use crate::codec::fault::{
     DECODE_ERROR, FRAME_SIZE_TOO_SMALL, FRAMING_ERROR, ILLEGAL_STATE, NOT_ALLOWED,
     RESOURCE_LIMIT_EXCEEDED, UNAUTHORIZED_ACCESS,
@@ -21,25 +21,44 @@ use crate::codec::fault::{
 use crate::codec::performative::{Begin, Close, Open, SaslMechanisms, SaslOutcome};
 use crate::codec::{Fault, Frame, Performative, frame};
 
-/// RabbitMQ's limits: the size of frames before open, and the shortest idle timeout.
+/// The maximum size of a frame before open, as in RabbitMQ.
 const FRAME_MAX_UNOPENED: u32 = 8_192;
+/// The shortest idle timeout that a client may ask for, as in RabbitMQ.
 const IDLE_TIMEOUT_MS_MIN: u32 = 1_000;
-/// The size of SASL frames on a node whose passwords may be tokens. AMQP 0-9-1 allows as much.
+/// The maximum size of a SASL frame on a node whose passwords may be tokens. AMQP 0-9-1 allows as
+/// much.
 const FRAME_MAX_TOKEN: u32 = 64 << 10;
 /// How often a channel checks whether the client has read enough for its next request.
 const READER_POLL_MS: u64 = 10;
+/// The code of a sasl-outcome after a successful login.
+const SASL_OK: u8 = 0;
+/// The code of a sasl-outcome after a failed login.
+const SASL_AUTH_FAILED: u8 = 1;
 
 /// What the connection waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
+    /// The client's first protocol header.
     SaslHeader,
+    /// The client's sasl-init, and the result of its login.
     Login,
+    /// The client's second protocol header.
     AmqpHeader,
+    /// The client's open, and the session's answer to it.
     Open,
-    /// The broker has sent its open.
+    /// Any frames: the broker has sent its open.
     Frames,
-    /// The client has sent close, which waits for the frames that channels still hold.
-    Channels,
+    /// The frames that channels still hold. The client has sent close, which is answered after them.
+    Draining,
+}
+
+/// Where a frame that is about to be handled comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FrameOrigin {
+    /// The frame is new to its channel, so it must not overtake those that the channel holds.
+    Input,
+    /// The frame is the oldest one that its channel has held.
+    Held,
 }
 
 /// The protocol state of one client connection.
@@ -75,13 +94,14 @@ impl Protocol for Connection {
 
     fn on_event(&mut self, event: Event) {
         if let Some(id) = event.channel() {
-            if let Some(channel) = self
-                .channels
-                .get_mut(&id.number)
-                .filter(|channel| channel.id == id)
-                && let Err(fault) = channel.on_event(&mut self.client, event)
+            // The event may be for an earlier channel that had the same number.
+            if let Some(channel) = self.channels.get_mut(&id.number)
+                && channel.id == id
             {
-                self.end(id.number, Some(&fault));
+                let result = channel.on_event(&mut self.client, event);
+                if let Err(fault) = result {
+                    self.end_channel(id.number, Some(&fault));
+                }
             }
             return;
         }
@@ -92,21 +112,24 @@ impl Protocol for Connection {
                 }
             }
             Event::LoggedIn { .. } => {
-                self.client.send(0, &SaslOutcome { code: 0 });
+                self.client.send(0, &SaslOutcome { code: SASL_OK });
                 self.stage = Stage::AmqpHeader;
             }
-            Event::LoginRefused(_) => self.client.send(0, &SaslOutcome { code: 1 }),
+            Event::LoginRefused(_) => {
+                let code = SASL_AUTH_FAILED;
+                self.client.send(0, &SaslOutcome { code });
+            }
             Event::Opened(Ok(())) => self.send_open(),
             Event::Opened(Err(refusal)) | Event::Close(refusal) => self.close(&refusal.into()),
             Event::Renewed(Ok(())) => self.check_access(),
             Event::Renewed(Err(error)) => {
-                self.close(&Fault::new(UNAUTHORIZED_ACCESS, error.to_string()))
+                self.close(&Fault::new(UNAUTHORIZED_ACCESS, error.to_string()));
             }
             Event::Decided => {
                 if self.has_unchecked_links {
                     self.check_access();
                 }
-                self.each_channel(Channel::on_decided);
+                self.try_on_each_channel(Channel::on_decided);
             }
             Event::HeartbeatDue => self.client.session.output_mut().put_slice(frame::HEARTBEAT),
             Event::Silent => {
@@ -121,15 +144,13 @@ impl Protocol for Connection {
     }
 
     fn finish_work(&mut self) {
-        while self.client.session.may_work()
-            && let Some((&number, channel)) = self
-                .channels
-                .iter_mut()
-                .find(|(_, channel)| channel.can_resume())
-            && let Some(body) = channel.take_held(&mut self.client)
-        {
-            self.run(number, &body, false);
+        while self.client.session.may_work() {
+            let Some((number, body)) = self.take_resumable_frame() else {
+                break;
+            };
+            self.handle_body(number, &body, FrameOrigin::Held);
         }
+
         for channel in self.channels.values_mut() {
             channel.end_turn(&mut self.client);
         }
@@ -204,7 +225,7 @@ impl FrameReader for Connection {
             }
             Stage::Login | Stage::Open => FRAME_MAX_UNOPENED,
             Stage::Frames => limits.frame_max,
-            Stage::Channels => {
+            Stage::Draining => {
                 input.clear();
                 return Measured::NoFrame;
             }
@@ -244,6 +265,17 @@ impl Connection {
         }
     }
 
+    /// Takes the oldest held frame of the first channel that waits no longer. Returns the channel's
+    /// number and the frame's body.
+    fn take_resumable_frame(&mut self) -> Option<(u16, Bytes)> {
+        let mut channels = self.channels.iter_mut();
+        let (&number, channel) = channels.find(|(_, channel)| channel.can_resume())?;
+        let body = channel.take_held(&mut self.client)?;
+        Some((number, body))
+    }
+
+    /// Answers a protocol header with the one that this stage expects. A client that has sent
+    /// another one is disconnected.
     fn on_header(&mut self, header: &[u8; 8]) {
         let (expected, next) = match self.stage {
             Stage::SaslHeader => (frame::SASL_HEADER, Stage::Login),
@@ -265,31 +297,38 @@ impl Connection {
     }
 
     fn on_frame(&mut self, frame: &Frame) {
-        let expected = if self.stage == Stage::Login {
+        let is_heartbeat = frame.body.is_empty();
+        if is_heartbeat {
+            return;
+        }
+
+        let expected_kind = if self.stage == Stage::Login {
             frame::SASL
         } else {
             frame::AMQP
         };
-        if frame.body.is_empty() {
-            // A heartbeat.
-        } else if frame.kind == expected {
-            self.run(frame.channel, &frame.body, true);
+        if frame.kind == expected_kind {
+            self.handle_body(frame.channel, &frame.body, FrameOrigin::Input);
         } else {
-            self.close(&Fault::new(
-                FRAMING_ERROR,
-                format!("unexpected frame type {}", frame.kind),
-            ));
+            let text = format!("unexpected frame type {}", frame.kind);
+            self.close(&Fault::new(FRAMING_ERROR, text));
         }
     }
 
-    /// Handles a frame's body. If it `is_new`, it must not overtake those that its channel holds.
-    fn run(&mut self, number: u16, body: &Bytes, is_new: bool) {
-        if let Err(fault) = self.try_run(number, body, is_new) {
+    /// Handles the body of a frame on the channel `number`. A fault closes the connection.
+    fn handle_body(&mut self, number: u16, body: &Bytes, origin: FrameOrigin) {
+        if let Err(fault) = self.try_handle_body(number, body, origin) {
             self.close(&fault);
         }
     }
 
-    fn try_run(&mut self, number: u16, body: &Bytes, is_new: bool) -> Result<(), Fault> {
+    /// Decodes a frame's body, and performs it if the session's phase allows that.
+    fn try_handle_body(
+        &mut self,
+        number: u16,
+        body: &Bytes,
+        origin: FrameOrigin,
+    ) -> Result<(), Fault> {
         let mut payload = &body[..];
         let performative = Performative::decode(&mut payload)?;
         let session = &mut self.client.session;
@@ -306,38 +345,50 @@ impl Connection {
                 return Err(Fault::new(DECODE_ERROR, "unknown performative"));
             }
             (Phase::Running, Performative::Close(_)) => {
-                self.stage = Stage::Channels;
+                self.stage = Stage::Draining;
                 self.answer_close();
             }
             (Phase::Running, Performative::Open(_)) => {
                 return Err(Fault::new(ILLEGAL_STATE, "a second open"));
             }
-            (Phase::Running, _) => match (self.channels.get_mut(&number), &performative) {
-                (Some(channel), _) if is_new && channel.must_hold() => {
-                    channel.hold(&mut self.client, body)
-                }
-                (Some(_), Performative::End(_)) => self.end(number, None),
-                (Some(channel), _) => {
-                    if let Err(fault) =
-                        channel.on_frame(&mut self.client, &performative, body, payload)
-                    {
-                        self.end(number, Some(&fault));
+            (Phase::Running, _) => {
+                let Some(channel) = self.channels.get_mut(&number) else {
+                    return self.on_frame_without_channel(number, &performative);
+                };
+                if origin == FrameOrigin::Input && channel.must_hold() {
+                    channel.hold(&mut self.client, body);
+                } else if matches!(performative, Performative::End(_)) {
+                    self.end_channel(number, None);
+                } else {
+                    let result = channel.on_frame(&mut self.client, &performative, body, payload);
+                    if let Err(fault) = result {
+                        self.end_channel(number, Some(&fault));
                     }
                 }
-                (None, Performative::Begin(begin)) => self.begin(number, begin)?,
-                (None, _) if self.ended.contains(&number) => {}
-                (None, _) => {
-                    return Err(Fault::new(
-                        ILLEGAL_STATE,
-                        format!("no session on channel {number}"),
-                    ));
-                }
-            },
+            }
             _ => return Err(Fault::new(ILLEGAL_STATE, "unexpected frame before open")),
         }
         Ok(())
     }
 
+    /// Handles a frame for a channel number that is not in use. It must be a begin, unless an
+    /// earlier channel with this number has ended.
+    fn on_frame_without_channel(
+        &mut self,
+        number: u16,
+        performative: &Performative<'_>,
+    ) -> Result<(), Fault> {
+        if let Performative::Begin(begin) = performative {
+            return self.begin_channel(number, begin);
+        }
+        if self.ended.contains(&number) {
+            return Ok(());
+        }
+        let text = format!("no session on channel {number}");
+        Err(Fault::new(ILLEGAL_STATE, text))
+    }
+
+    /// Checks and adopts the limits in the client's open, and asks the session to open the vhost.
     fn on_open(&mut self, open: &Open<'_>) -> Result<(), Fault> {
         let frame_max = open.max_frame_size.unwrap_or(u32::MAX);
         let idle_ms = open.idle_time_out.unwrap_or(0);
@@ -352,17 +403,17 @@ impl Connection {
             let text = format!("idle-time-out ({idle_ms} ms) < minimum ({IDLE_TIMEOUT_MS_MIN} ms)");
             return Err(Fault::new(NOT_ALLOWED, text));
         }
+
         self.client.frame_max = self.client.frame_max.min(frame_max);
         self.channel_max = open.channel_max.unwrap_or(u16::MAX).min(self.channel_max);
         self.container_id = open.container_id.unwrap_or_default().to_owned();
         let session = &mut self.client.session;
         session.introduce(&convert::to_table(open.properties))?;
-        session.tune(
-            u64::from(session.limits().heartbeat_s) * 1_000,
-            idle_ms.into(),
-        );
-        let named = open.hostname.and_then(|name| name.strip_prefix("vhost:"));
-        let vhost = named.unwrap_or(&session.limits().default_vhost).to_owned();
+        let heartbeat_ms = u64::from(session.limits().heartbeat_s) * 1_000;
+        session.tune(heartbeat_ms, idle_ms.into());
+
+        let requested = open.hostname.and_then(|name| name.strip_prefix("vhost:"));
+        let vhost = requested.unwrap_or(&session.limits().default_vhost).to_owned();
         session.open(&vhost);
         Ok(())
     }
@@ -377,16 +428,16 @@ impl Connection {
         let properties = Writer::collect(|out| {
             out.map(|map| {
                 map.symbol_key("node").put(&*limits.node_name);
-                greeting
-                    .properties
-                    .iter()
-                    .for_each(|(key, text)| map.symbol_key(key).put(&**text));
+                for (key, text) in &greeting.properties {
+                    map.symbol_key(key).put(&**text);
+                }
             });
         });
         let open = Open {
             container_id: Some(&greeting.cluster_name),
             max_frame_size: Some(limits.frame_max),
             channel_max: Some(self.channel_max),
+            // Half of the real timeout, as section 2.4.5 recommends.
             idle_time_out: Some(u32::from(limits.heartbeat_s) * 500),
             offered_capabilities: Value::from_trusted(&capabilities),
             properties: Value::from_trusted(&properties),
@@ -395,7 +446,7 @@ impl Connection {
         self.client.send(0, &open);
     }
 
-    fn begin(&mut self, number: u16, begin: &Begin) -> Result<(), Fault> {
+    fn begin_channel(&mut self, number: u16, begin: &Begin) -> Result<(), Fault> {
         if number > self.channel_max {
             let text = format!(
                 "channel number ({number}) exceeds maximum channel number ({})",
@@ -404,20 +455,22 @@ impl Connection {
             return Err(Fault::new(FRAMING_ERROR, text));
         }
         let channel = Channel::begin(&mut self.client, number, begin)?;
-        self.channels.insert(number, Box::new(channel));
+        let replaced = self.channels.insert(number, Box::new(channel));
+        assert!(replaced.is_none(), "a channel only begins on an unused number");
         Ok(())
     }
 
     /// Ends a channel, because of a fault or because the client has ended it.
-    fn end(&mut self, number: u16, fault: Option<&Fault>) {
+    fn end_channel(&mut self, number: u16, fault: Option<&Fault>) {
         let Some(mut channel) = self.channels.remove(&number) else {
             return;
         };
         self.ended.insert(number);
         channel.end(&mut self.client, fault);
+
         // The client may have begun another session on this channel already.
         while let Some(body) = channel.take_held(&mut self.client) {
-            self.run(number, &body, true);
+            self.handle_body(number, &body, FrameOrigin::Input);
             if let Some(next) = self.channels.get_mut(&number) {
                 next.take_over_held(&mut channel);
             }
@@ -427,34 +480,41 @@ impl Connection {
 
     /// Ends the channels with a link that the user could no longer attach.
     fn check_access(&mut self) {
-        let mut is_decided = true;
-        self.each_channel(|channel, client| {
-            is_decided &= channel.check_access(&mut client.session)?;
+        let mut has_undecided_links = false;
+        self.try_on_each_channel(|channel, client| {
+            if channel.check_access(&mut client.session)? == AccessCheck::Undecided {
+                has_undecided_links = true;
+            }
             Ok(())
         });
-        self.has_unchecked_links = !is_decided;
+        self.has_unchecked_links = has_undecided_links;
     }
 
-    /// Ends the channels for which `act` fails.
-    fn each_channel(
+    /// Calls `act` on every channel, and then ends those for which it has failed.
+    fn try_on_each_channel(
         &mut self,
         mut act: impl FnMut(&mut Channel, &mut Client) -> Result<(), Fault>,
     ) {
-        let channels = self.channels.iter_mut();
-        let failed = channels
-            .filter_map(|(number, channel)| Some((*number, act(channel, &mut self.client).err()?)));
-        for (number, fault) in failed.collect::<Vec<_>>() {
-            self.end(number, Some(&fault));
+        let mut failures = Vec::new();
+        for (&number, channel) in &mut self.channels {
+            if let Err(fault) = act(channel, &mut self.client) {
+                failures.push((number, fault));
+            }
+        }
+
+        for (number, fault) in failures {
+            self.end_channel(number, Some(&fault));
         }
     }
 
     /// Whether the client has sent close, and no channel holds an earlier frame.
     fn is_close_due(&self) -> bool {
-        self.stage == Stage::Channels
+        self.stage == Stage::Draining
             && self.client.buffered.held == 0
             && self.client.session.phase() == Phase::Running
     }
 
+    /// Ends the session if the client's close is due. The session then has it answered.
     fn answer_close(&mut self) {
         if self.is_close_due() && self.client.session.may_work() {
             self.client.session.end(End::ByClient(""));
@@ -467,7 +527,8 @@ impl Connection {
             return self.client.session.end(End::AfterOutput);
         }
         if self.client.session.phase().is_told_of_faults() {
-            tracing::warn!(peer = %self.client.session.endpoints().peer, %fault, "connection closed");
+            let peer = self.client.session.endpoints().peer;
+            tracing::warn!(%peer, %fault, "connection closed");
             if self.stage == Stage::Open {
                 // A close may only follow an open, which clients take for success: they would
                 // reconnect for ever.
@@ -480,8 +541,8 @@ impl Connection {
         self.drop_channels();
     }
 
-    /// The queues release the channels' messages and consumers when they are told that the session
-    /// has ended.
+    /// Forgets all channels, when the connection ends. The queues release the channels' messages
+    /// and consumers when they are told that the session has ended.
     fn drop_channels(&mut self) {
         for channel in std::mem::take(&mut self.channels).into_values() {
             channel.forget(&mut self.client);

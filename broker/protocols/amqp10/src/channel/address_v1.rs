@@ -8,51 +8,62 @@ use warren_model::types::{Table, Value};
 use warren_session::session::topology::NewQueue;
 use warren_session::session::{Need, Refusal, Request, Session};
 
+use super::Progress;
 use super::attach::Link;
 
+/// What an address of version 1 names.
 pub(super) enum AddressV1 {
-    /// `NAME` or `/queue/NAME`: declared if it is missing.
+    /// `NAME` or `/queue/NAME`: a queue that is declared if it is missing.
     Queue(String),
-    /// `/amq/queue/NAME`.
+    /// `/amq/queue/NAME`: a queue that must exist.
     ExistingQueue(String),
     /// `/exchange/NAME`, `/exchange/NAME/KEY`, `/topic/KEY`, or `/queue` for the default exchange.
-    /// Without a key, a target routes by each message's subject.
-    Exchange(String, String),
+    /// With an empty key, a target routes by each message's subject.
+    Exchange { exchange: String, key: String },
 }
 
 impl AddressV1 {
-    /// `None` also for all addresses of version 2. The only escape sequence is `%2F`.
+    /// Parses the address of a source or a target. Returns `None` if it is invalid, or of
+    /// version 2.
     pub(super) fn parse(address: &str, is_source: bool) -> Option<Self> {
-        let name = |text: &str| {
-            Some(text.replace("%2F", "/")).filter(|name| (1..=LEN_MAX).contains(&name.len()))
-        };
-        Some(match address.splitn(5, '/').collect::<Vec<_>>()[..] {
+        let segments: Vec<&str> = address.splitn(5, '/').collect();
+        let (exchange, key) = match segments[..] {
             [queue] | ["", "queue", queue] => {
-                Self::Queue(name(queue).filter(|name| !name.contains(['\r', '\n']))?)
+                let name = decode_name(queue)?;
+                if name.contains(['\r', '\n']) {
+                    return None;
+                }
+                return Some(Self::Queue(name));
             }
-            ["", "amq", "queue", queue] => Self::ExistingQueue(name(queue)?),
-            ["", "queue"] if !is_source => Self::Exchange(String::new(), String::new()),
+            ["", "amq", "queue", queue] => return Some(Self::ExistingQueue(decode_name(queue)?)),
+            ["", "queue"] if !is_source => (String::new(), String::new()),
             ["", "exchange", exchange] | ["", "exchange", exchange, ""] => {
-                Self::Exchange(name(exchange)?, String::new())
+                (decode_name(exchange)?, String::new())
             }
-            ["", "exchange", exchange, key] => Self::Exchange(name(exchange)?, name(key)?),
-            ["", "topic", key] => Self::Exchange("amq.topic".to_owned(), name(key)?),
+            ["", "exchange", exchange, key] => (decode_name(exchange)?, decode_name(key)?),
+            ["", "topic", key] => ("amq.topic".to_owned(), decode_name(key)?),
             _ => return None,
-        })
+        };
+        Some(Self::Exchange { exchange, key })
     }
 
-    /// Starts the next declaration that the link needs, and returns whether there is one.
-    pub(super) fn declare(
+    /// Requests the next declaration that a link to this address needs, if there is one. A source
+    /// that is an exchange needs two: a temporary queue, and then its binding.
+    pub(super) fn declare_next(
         &self,
         session: &mut Session,
         channel: ChannelId,
         link: &mut Link,
         is_source: bool,
-        durable: bool,
-    ) -> Result<bool, Refusal> {
+        is_durable: bool,
+    ) -> Result<Progress, Refusal> {
+        if link.is_declared {
+            return Ok(Progress::Done);
+        }
+
         let mut arguments = Table::new();
         arguments.insert("x-queue-type", Value::LongStr("classic".into()));
-        let new = NewQueue {
+        let classic_queue = NewQueue {
             name: "",
             durable: false,
             exclusive: false,
@@ -60,48 +71,54 @@ impl AddressV1 {
             arguments: &arguments,
         };
         let no_arguments = Table::new();
-        let request = match (self, &link.temporary) {
-            _ if link.is_declared => return Ok(false),
+
+        let request = match (self, &link.temporary_queue) {
             (Self::Queue(name), _) => {
                 // As in RabbitMQ, an existing queue may have any settings, but needs this
                 // permission too.
                 session.check(Need::Queue(Access::Configure, name))?;
                 if session.catalog().queue(session.vhost(), name).is_some() {
-                    return Ok(false);
+                    return Ok(Progress::Done);
                 }
                 link.is_declared = true;
                 // RabbitMQ makes this queue even where transient ones are denied.
-                let durable = durable || !session.limits().queue_rules.transient_nonexclusive;
+                let durable = is_durable || !session.limits().queue_rules.transient_nonexclusive;
                 Request::DeclareQueue {
                     new: NewQueue {
                         name,
                         durable,
-                        ..new
+                        ..classic_queue
                     },
                     is_counted: false,
                 }
             }
-            (Self::Exchange(..), None) if is_source => Request::DeclareQueue {
+            (Self::Exchange { .. }, None) if is_source => Request::DeclareQueue {
                 new: NewQueue {
                     exclusive: true,
-                    ..new
+                    ..classic_queue
                 },
                 is_counted: false,
             },
-            (Self::Exchange(exchange, key), Some(queue)) => {
+            (Self::Exchange { exchange, key }, Some(queue)) => {
                 link.is_declared = true;
-                let destination = Destination::Queue(queue.clone());
                 Request::Bind {
                     source: exchange,
-                    destination,
+                    destination: Destination::Queue(queue.clone()),
                     key,
                     arguments: &no_arguments,
                     is_bound: true,
                 }
             }
-            (Self::Exchange(..) | Self::ExistingQueue(_), _) => return Ok(false),
+            (Self::Exchange { .. } | Self::ExistingQueue(_), _) => return Ok(Progress::Done),
         };
         session.request(channel, request);
-        Ok(true)
+        Ok(Progress::AwaitsAnswer)
     }
+}
+
+/// Decodes one segment of an address, whose only escape sequence is `%2F`. `None` if the name is
+/// empty or too long.
+fn decode_name(segment: &str) -> Option<String> {
+    let name = segment.replace("%2F", "/");
+    (1..=LEN_MAX).contains(&name.len()).then_some(name)
 }

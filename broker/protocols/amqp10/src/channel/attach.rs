@@ -8,12 +8,15 @@ use bytes::Bytes;
 use warren_machines::metadata::Access;
 use warren_model::amqp10::{Value, Writer, address};
 use warren_model::name::QueueName;
+use warren_proto::GroupId;
 use warren_session::session::{Answer, Need, Reason, Refusal, Request, Session};
 
 use super::address_v1::AddressV1;
-use super::incoming::{IncomingLink, To};
+use super::incoming::{IncomingLink, PublishTarget};
 use super::outgoing::{Feed, OutgoingLink};
-use super::{Channel, Client, Failure, REQUEST_STEPS, Step, Waiting, queue_deleted, source};
+use super::{
+    Channel, Client, Failure, Progress, REQUEST_STEPS, UndecidedStep, Waiting, queue_deleted, source,
+};
 use crate::codec::fault::{FRAMING_ERROR, HANDLE_IN_USE, INVALID_FIELD, NOT_IMPLEMENTED};
 use crate::codec::performative::{
     AnyTarget, Attach, DeleteOnClose, Detach, Error, Field as _, SETTLED, Target,
@@ -21,12 +24,18 @@ use crate::codec::performative::{
 use crate::codec::{Fault, Performative};
 use crate::management;
 
+/// The `rcv_settle_mode` in which the receiver settles a delivery without waiting for the sender.
+const RECEIVER_SETTLES_FIRST: u8 = 0;
+/// The `rcv_settle_mode` in which the receiver settles a delivery only after the sender.
+const RECEIVER_SETTLES_SECOND: u8 = 1;
+
+/// A link of a channel, from the client's attach until both sides have detached.
 pub(super) struct Link {
     pub(super) name: String,
     /// The address at the broker's end; `None` for the anonymous terminus.
     pub(super) address: Option<String>,
     /// The queue that was declared for this link, and is deleted with it.
-    pub(super) temporary: Option<QueueName>,
+    pub(super) temporary_queue: Option<QueueName>,
     /// Whether the last declaration that an address of version 1 needs was requested.
     pub(super) is_declared: bool,
     /// Whether the attach is past all declarations.
@@ -36,15 +45,18 @@ pub(super) struct Link {
     bytes: usize,
 }
 
+/// The direction of a link's messages, with the state for that direction.
 pub(super) enum Role {
+    /// The client sends.
     Incoming(IncomingLink),
+    /// The client receives.
     Outgoing(OutgoingLink),
     /// The link is not attached yet, or the broker has detached it. Frames for it are ignored.
     Detached,
 }
 
 impl Link {
-    /// Takes the link off the connection's accounts.
+    /// Drops the link, and subtracts its memory from the connection's budgets.
     pub(super) fn forget(mut self, client: &mut Client) {
         client.buffered.declared -= self.bytes;
         if let Role::Incoming(link) = &mut self.role {
@@ -59,23 +71,110 @@ pub(super) fn has_capability(capabilities: Value<'_>, name: &str) -> bool {
         .any(|offered| offered.as_str() == Some(name))
 }
 
+/// Refuses an attach because of its address. The text has a hint if the address is of version 1.
 pub(super) fn bad_address<T>(address: Option<&str>) -> Result<T, Failure> {
     let address = address.unwrap_or_default();
-    let hint = AddressV1::parse(address, true).map_or("", |_| " (amqp_address_v1_not_permitted)");
-    Failure::link(
-        INVALID_FIELD,
-        format!("Attach refused: bad address '{address}'{hint}"),
-    )
+    let is_source = true;
+    let hint = if AddressV1::parse(address, is_source).is_some() {
+        " (amqp_address_v1_not_permitted)"
+    } else {
+        ""
+    };
+    let text = format!("Attach refused: bad address '{address}'{hint}");
+    Failure::link(INVALID_FIELD, text)
 }
 
-fn target<'a>(attach: &Attach<'a>) -> Option<Target<'a>> {
-    match attach.target? {
-        AnyTarget::Target(target) => Some(target),
-        AnyTarget::Coordinator(_) | AnyTarget::Unknown => None,
+/// The fields of the terminus at the broker's end: the source if the client receives, and else the
+/// target.
+struct Terminus<'a> {
+    address: Option<&'a str>,
+    /// The client asks the broker to create the node.
+    is_dynamic: bool,
+    is_durable: bool,
+    capabilities: Value<'a>,
+}
+
+impl<'a> Terminus<'a> {
+    fn from_attach(attach: &Attach<'a>) -> Option<Self> {
+        if attach.is_receiver {
+            let source = attach.source?;
+            return Some(Self {
+                address: source.address,
+                is_dynamic: source.dynamic,
+                is_durable: source.durable.unwrap_or(0) > 0,
+                capabilities: source.capabilities,
+            });
+        }
+
+        let AnyTarget::Target(target) = attach.target? else {
+            return None;
+        };
+        Some(Self {
+            address: target.address,
+            is_dynamic: target.dynamic,
+            is_durable: target.durable.unwrap_or(0) > 0,
+            capabilities: target.capabilities,
+        })
     }
 }
 
+/// Refuses an attach that asks for a feature which the broker lacks.
+fn check_supported(attach: &Attach<'_>) -> Result<(), Failure> {
+    if matches!(attach.target, Some(AnyTarget::Coordinator(_))) {
+        return Failure::link(NOT_IMPLEMENTED, "Transactions not supported");
+    }
+    if attach.incomplete_unsettled || attach.unsettled.pairs().next().is_some() {
+        return Failure::link(NOT_IMPLEMENTED, "Link recovery not supported");
+    }
+    if attach.rcv_settle_mode == Some(RECEIVER_SETTLES_SECOND)
+        && attach.snd_settle_mode != Some(SETTLED)
+    {
+        return Failure::link(NOT_IMPLEMENTED, "rcv-settle-mode second not supported");
+    }
+    Ok(())
+}
+
+/// Finds where an incoming link's messages go, and checks that the user may publish there.
+/// `address_v1` is the parsed form of `address`, if that is of version 1.
+fn resolve_target(
+    session: &mut Session,
+    address_v1: Option<AddressV1>,
+    address: Option<&str>,
+) -> Result<PublishTarget, Failure> {
+    let target = match (address_v1, address) {
+        (Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)), _) => {
+            PublishTarget::exchange(session, "", &name)?
+        }
+        (Some(AddressV1::Exchange { exchange, key }), _) if key.is_empty() => {
+            session.check(Need::Publish(&exchange, None))?;
+            PublishTarget::Subject { exchange }
+        }
+        (Some(AddressV1::Exchange { exchange, key }), _) => {
+            PublishTarget::exchange(session, &exchange, &key)?
+        }
+        (None, None) => PublishTarget::Anonymous,
+        (None, Some(management::ADDRESS)) => PublishTarget::Management,
+        (None, Some(address)) => {
+            let Some((exchange, key)) = address::target(address) else {
+                return bad_address(Some(address));
+            };
+            PublishTarget::exchange(session, &exchange, &key)?
+        }
+    };
+    Ok(target)
+}
+
+/// The result of checking the permissions of a channel's links, if none is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AccessCheck {
+    Allowed,
+    /// The user's backend has yet to decide on some link.
+    Undecided,
+}
+
 impl Channel {
+    /// Creates the link for the client's attach, and takes its first step. `body` is the encoded
+    /// frame, which is kept if the attach must wait.
     pub(super) fn on_attach(
         &mut self,
         client: &mut Client,
@@ -95,16 +194,14 @@ impl Channel {
                 format!("handle {handle} is already associated with a link"),
             ));
         }
-        let address = match attach.is_receiver {
-            true => attach.source.and_then(|source| source.address),
-            false => target(attach).and_then(|target| target.address),
-        };
+
+        let address = Terminus::from_attach(attach).and_then(|terminus| terminus.address);
         let link = Link {
             name: attach.name.to_owned(),
             address: address
                 .filter(|address| !address.is_empty())
                 .map(str::to_owned),
-            temporary: None,
+            temporary_queue: None,
             is_declared: false,
             is_started: false,
             role: Role::Detached,
@@ -113,10 +210,12 @@ impl Channel {
         client.session.add_work(REQUEST_STEPS);
         client.buffered.declared += link.bytes;
         self.links.insert(handle, Box::new(link));
+
         let step = self.start_link(client, attach);
         self.after_step(client, attach, body, step)
     }
 
+    /// Continues the attach in the frame `body`, after its last request has ended with `result`.
     pub(super) fn resume_attach(
         &mut self,
         client: &mut Client,
@@ -126,20 +225,20 @@ impl Channel {
         let Performative::Attach(attach) = Performative::decode(&mut &*body)? else {
             unreachable!("only an attach waits for this");
         };
-        let link = self.attaching(&attach);
+        let link = self.attaching_link(&attach);
+        // A conflict then means that another client was quicker to declare the queue, with other
+        // settings.
+        let has_declared_named_queue = link.is_declared && link.temporary_queue.is_none();
+
         let step = match result {
-            result if link.is_started => result.map(|_| false).map_err(Failure::from),
+            Ok(_) if link.is_started => Ok(Progress::Done),
+            Err(refusal) if link.is_started => Err(refusal.into()),
             Ok(Answer::Queue { name, .. }) if !link.is_declared => {
-                link.temporary = Some(name);
+                link.temporary_queue = Some(name);
                 self.start_link(client, &attach)
             }
             Ok(_) => self.start_link(client, &attach),
-            // Another client was quicker to declare the queue, with other settings.
-            Err(refusal)
-                if refusal.reason == Reason::Conflict
-                    && link.temporary.is_none()
-                    && link.is_declared =>
-            {
+            Err(refusal) if refusal.reason == Reason::Conflict && has_declared_named_queue => {
                 self.start_link(client, &attach)
             }
             Err(refusal) => Err(refusal.into()),
@@ -147,18 +246,20 @@ impl Channel {
         self.after_step(client, &attach, body, step)
     }
 
-    fn attaching(&mut self, attach: &Attach<'_>) -> &mut Link {
+    /// The link that [`Channel::on_attach`] has created for an attach that is in progress.
+    fn attaching_link(&mut self, attach: &Attach<'_>) -> &mut Link {
         self.links
             .get_mut(&attach.handle)
             .expect("a detach waits for the attach")
     }
 
+    /// Acts on the result of an attach's step: waits, accepts the link, or refuses it.
     fn after_step(
         &mut self,
         client: &mut Client,
         attach: &Attach<'_>,
         body: &[u8],
-        step: Result<bool, Failure>,
+        step: Result<Progress, Failure>,
     ) -> Result<(), Fault> {
         let reply = Attach {
             name: attach.name,
@@ -168,8 +269,10 @@ impl Channel {
             ..Attach::default()
         };
         match step {
-            Ok(true) => self.waiting = Some(Waiting::Attach(Bytes::copy_from_slice(body))),
-            Ok(false) => self.accept(client, attach, reply),
+            Ok(Progress::AwaitsAnswer) => {
+                self.waiting = Some(Waiting::Attach(Bytes::copy_from_slice(body)));
+            }
+            Ok(Progress::Done) => self.accept(client, attach, reply),
             // A refusal is an attach without source and target, and then a detach.
             Err(Failure::Link(fault)) => {
                 client.send(self.id.number, &reply);
@@ -177,137 +280,132 @@ impl Channel {
             }
             Err(Failure::Channel(fault)) => return Err(fault),
             Err(Failure::Undecided) => {
-                self.attaching(attach).is_started = false;
-                self.waiting = Some(Waiting::Undecided(
-                    Step::Attach,
-                    Bytes::copy_from_slice(body),
-                ));
+                self.attaching_link(attach).is_started = false;
+                let body = Bytes::copy_from_slice(body);
+                self.waiting = Some(Waiting::Undecided(UndecidedStep::Attach, body));
             }
         }
         Ok(())
     }
 
-    /// Gives the link its role, or first declares its queue. Returns whether it has made a request.
-    fn start_link(&mut self, client: &mut Client, attach: &Attach<'_>) -> Result<bool, Failure> {
-        if matches!(attach.target, Some(AnyTarget::Coordinator(_))) {
-            return Failure::link(NOT_IMPLEMENTED, "Transactions not supported");
-        }
-        if attach.incomplete_unsettled || attach.unsettled.pairs().next().is_some() {
-            return Failure::link(NOT_IMPLEMENTED, "Link recovery not supported");
-        }
-        if attach.rcv_settle_mode == Some(1) && attach.snd_settle_mode != Some(SETTLED) {
-            return Failure::link(NOT_IMPLEMENTED, "rcv-settle-mode second not supported");
-        }
-        let (is_dynamic, capabilities, durable) =
-            match (attach.is_receiver, attach.source, target(attach)) {
-                (true, Some(source), _) => (source.dynamic, source.capabilities, source.durable),
-                (false, _, Some(target)) => (target.dynamic, target.capabilities, target.durable),
-                _ => {
-                    return Failure::link(
-                        INVALID_FIELD,
-                        "Attach refused: the link has no terminus",
-                    );
-                }
-            };
+    /// Requests the next declaration that the link needs. If none is left, gives the link its role.
+    fn start_link(
+        &mut self,
+        client: &mut Client,
+        attach: &Attach<'_>,
+    ) -> Result<Progress, Failure> {
+        check_supported(attach)?;
+        let Some(terminus) = Terminus::from_attach(attach) else {
+            return Failure::link(INVALID_FIELD, "Attach refused: the link has no terminus");
+        };
         let id = self.id;
         let session = &mut client.session;
-        let link = self.attaching(attach);
-        if is_dynamic && link.temporary.is_none() && !source::wants_replies(attach) {
-            if !has_capability(capabilities, "temporary-queue") {
-                return Failure::link(NOT_IMPLEMENTED, "Dynamic terminus not supported");
-            }
-            session.request(id, Request::DeclareTemporary);
-            return Ok(true);
-        }
-        if is_dynamic {
-            link.address = link.temporary.as_deref().map(address::of_queue);
-        }
-        let v1 = link
-            .address
-            .as_deref()
-            .filter(|_| session.limits().address_v1);
-        let v1 = v1.and_then(|address| AddressV1::parse(address, attach.is_receiver));
-        if let Some(v1) = &v1
-            && v1.declare(session, id, link, attach.is_receiver, durable > Some(0))?
-        {
-            return Ok(true);
-        }
-        link.is_started = true;
-        if attach.is_receiver {
-            let queue = match &v1 {
-                Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)) => {
-                    Some(name.as_str())
+        let link = self.attaching_link(attach);
+
+        if terminus.is_dynamic {
+            if link.temporary_queue.is_none() && !source::wants_replies(attach) {
+                if !has_capability(terminus.capabilities, "temporary-queue") {
+                    return Failure::link(NOT_IMPLEMENTED, "Dynamic terminus not supported");
                 }
-                Some(AddressV1::Exchange(..)) | None => link.temporary.as_deref(),
-            };
-            let feed = source::open(session, id, attach, queue, &mut link.address)?;
-            let consumer = feed.consumer();
-            link.role = Role::Outgoing(OutgoingLink::new(attach, feed));
-            self.consumers
-                .extend(consumer.map(|consumer| (consumer, attach.handle)));
-            return Ok(consumer.is_some());
+                session.request(id, Request::DeclareTemporary);
+                return Ok(Progress::AwaitsAnswer);
+            }
+            link.address = link.temporary_queue.as_deref().map(address::of_queue);
         }
-        let to = match (v1, link.address.as_deref()) {
-            (Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)), _) => {
-                To::exchange(session, "", &name)?
-            }
-            (Some(AddressV1::Exchange(exchange, key)), _) if key.is_empty() => {
-                session.check(Need::Publish(&exchange, None))?;
-                To::Subject { exchange }
-            }
-            (Some(AddressV1::Exchange(exchange, key)), _) => {
-                To::exchange(session, &exchange, &key)?
-            }
-            (None, None) => To::Anonymous,
-            (None, Some(management::ADDRESS)) => To::Management,
-            (None, Some(address)) => match address::target(address) {
-                Some((exchange, key)) => To::exchange(session, &exchange, &key)?,
-                None => return bad_address(Some(address)),
-            },
+
+        let is_source = attach.is_receiver;
+        let address_v1 = match &link.address {
+            Some(address) if session.limits().address_v1 => AddressV1::parse(address, is_source),
+            _ => None,
         };
-        link.role = Role::Incoming(IncomingLink::new(attach, to));
-        Ok(false)
+        if let Some(address) = &address_v1 {
+            let progress =
+                address.declare_next(session, id, link, is_source, terminus.is_durable)?;
+            if progress == Progress::AwaitsAnswer {
+                return Ok(progress);
+            }
+        }
+
+        link.is_started = true;
+        if is_source {
+            return self.start_outgoing_link(session, attach, address_v1.as_ref());
+        }
+        let target = resolve_target(session, address_v1, link.address.as_deref())?;
+        link.role = Role::Incoming(IncomingLink::new(attach, target));
+        Ok(Progress::Done)
     }
 
-    /// Answers an attach with the link's terminus as it is in force.
+    /// Makes the link an outgoing one. If it consumes from a queue, the attach waits until the
+    /// consumer has started.
+    fn start_outgoing_link(
+        &mut self,
+        session: &mut Session,
+        attach: &Attach<'_>,
+        address_v1: Option<&AddressV1>,
+    ) -> Result<Progress, Failure> {
+        let id = self.id;
+        let link = self.attaching_link(attach);
+        let queue = match address_v1 {
+            Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)) => Some(name.as_str()),
+            Some(AddressV1::Exchange { .. }) | None => link.temporary_queue.as_deref(),
+        };
+        let feed = source::open(session, id, attach, queue, &mut link.address)?;
+        let consumer = feed.consumer();
+        link.role = Role::Outgoing(OutgoingLink::new(attach, feed));
+
+        let Some(consumer) = consumer else {
+            return Ok(Progress::Done);
+        };
+        self.consumers.insert(consumer, attach.handle);
+        Ok(Progress::AwaitsAnswer)
+    }
+
+    /// Completes `reply` with the link's terminus as it is in force, and sends it as the answer to
+    /// `attach`.
     fn accept(&mut self, client: &mut Client, attach: &Attach<'_>, reply: Attach<'_>) {
         let Some(link) = self.links.get_mut(&attach.handle) else {
             return;
         };
         let address = link.address.as_deref();
-        let node = Writer::collect(|out| {
+        let node_properties = Writer::collect(|out| {
             out.map(|map| {
                 DeleteOnClose {}.write(map.symbol_key("lifetime-policy"));
                 map.symbol_key("supported-dist-modes").symbols(["move"]);
             });
         });
-        let node = Value::from_trusted(&node);
+        let node_properties = Value::from_trusted(&node_properties);
+        let properties = if address == Some(management::ADDRESS) {
+            attach.properties
+        } else {
+            Value::Null
+        };
         let mut reply = Attach {
             snd_settle_mode: attach.snd_settle_mode,
-            rcv_settle_mode: attach.rcv_settle_mode.or(Some(0)),
+            rcv_settle_mode: attach.rcv_settle_mode.or(Some(RECEIVER_SETTLES_FIRST)),
             source: attach.source,
             target: attach.target,
-            properties: (address == Some(management::ADDRESS))
-                .then_some(attach.properties)
-                .into(),
+            properties,
             ..reply
         };
+
         match &mut link.role {
             Role::Incoming(incoming) => {
-                if let Some(AnyTarget::Target(target @ Target { dynamic: true, .. })) =
-                    &mut reply.target
+                if let Some(AnyTarget::Target(target)) = &mut reply.target
+                    && target.dynamic
                 {
                     target.address = address;
-                    target.dynamic_node_properties = node;
+                    target.dynamic_node_properties = node_properties;
                 }
                 reply.max_message_size = Some(client.session.limits().message_size_max);
                 client.send(self.windows.channel, &reply);
                 incoming.renew_credit(client, &mut self.windows);
             }
             Role::Outgoing(outgoing) => {
-                if let Some(source) = reply.source.as_mut().filter(|source| source.dynamic) {
+                if let Some(source) = &mut reply.source
+                    && source.dynamic
+                {
                     source.address = address;
-                    source.dynamic_node_properties = node;
+                    source.dynamic_node_properties = node_properties;
                 }
                 reply.max_message_size = attach.max_message_size;
                 source::send_attach(client, self.windows.channel, outgoing, reply);
@@ -316,6 +414,8 @@ impl Channel {
         }
     }
 
+    /// Handles the client's detach. If the link has a temporary queue, the answer waits until that
+    /// is deleted.
     pub(super) fn on_detach(
         &mut self,
         client: &mut Client,
@@ -326,14 +426,15 @@ impl Channel {
         let Some(link) = self.links.get_mut(&handle) else {
             return Ok(());
         };
-        // The queue's deletion must not detach the link a second time.
         let was_attached = !matches!(link.role, Role::Detached);
-        let temporary = link.temporary.take();
+        let temporary_queue = link.temporary_queue.take();
+
+        // The link stops first, so that the queue's deletion does not detach it a second time.
         self.stop_link(client, handle);
         if !was_attached {
             self.remove_link(client, handle);
         }
-        if let Some(queue) = temporary {
+        if let Some(queue) = temporary_queue {
             client
                 .session
                 .request(self.id, Request::DeleteTemporary(&queue));
@@ -346,55 +447,54 @@ impl Channel {
 
     /// Answers the client's detach, unless that was itself the answer to the broker's.
     pub(super) fn answer_detach(&mut self, client: &mut Client, handle: u32, closed: bool) {
-        if self.remove_link(client, handle) {
-            let error = None;
-            client.send(
-                self.id.number,
-                &Detach {
-                    handle,
-                    closed,
-                    error,
-                },
-            );
+        if !self.links.contains_key(&handle) {
+            return;
         }
+        self.remove_link(client, handle);
+        let detach = Detach {
+            handle,
+            closed,
+            error: None,
+        };
+        client.send(self.id.number, &detach);
     }
 
-    fn remove_link(&mut self, client: &mut Client, handle: u32) -> bool {
-        self.links
-            .remove(&handle)
-            .map(|link| link.forget(client))
-            .is_some()
+    fn remove_link(&mut self, client: &mut Client, handle: u32) {
+        if let Some(link) = self.links.remove(&handle) {
+            link.forget(client);
+        }
     }
 
     /// Detaches a link because of a fault. Its handle is in use until the client has answered.
     pub(super) fn detach(&mut self, client: &mut Client, handle: u32, fault: &Fault) {
-        self.detach_with(client, handle, fault, Value::Null);
+        self.detach_with_info(client, handle, fault, Value::Null);
     }
 
-    pub(super) fn detach_with(
+    /// Detaches a link because of a fault, and gives the client the map `info` with the error.
+    pub(super) fn detach_with_info(
         &mut self,
         client: &mut Client,
         handle: u32,
         fault: &Fault,
         info: Value<'_>,
     ) {
-        tracing::debug!(peer = %client.session.endpoints().peer, handle, %fault, "link detached");
+        let peer = client.session.endpoints().peer;
+        tracing::debug!(%peer, handle, %fault, "link detached");
         self.stop_link(client, handle);
-        let closed = true;
-        let error = Some(Error {
-            info,
-            ..fault.error()
-        });
-        client.send(
-            self.id.number,
-            &Detach {
-                handle,
-                closed,
-                error,
-            },
-        );
+
+        let detach = Detach {
+            handle,
+            closed: true,
+            error: Some(Error {
+                info,
+                ..fault.error()
+            }),
+        };
+        client.send(self.id.number, &detach);
     }
 
+    /// Ends a link's traffic: sends the outcomes that are known, discards what is unfinished or
+    /// unsent, and ends its consumer. The link keeps its handle.
     fn stop_link(&mut self, client: &mut Client, handle: u32) {
         self.send_outcomes(client);
         let Some(link) = self.links.get_mut(&handle) else {
@@ -407,7 +507,7 @@ impl Channel {
             }
             Role::Outgoing(link) => {
                 self.transfers
-                    .discard(&mut client.session, |of| of == handle);
+                    .discard(&mut client.session, |other| other == handle);
                 if let Some(consumer) = link.feed.consumer() {
                     self.consumers.remove(&consumer);
                     client.session.detach(self.id, consumer);
@@ -418,23 +518,28 @@ impl Channel {
     }
 
     /// Detaches the links whose target is this queue.
-    pub(crate) fn on_queue_gone(&mut self, client: &mut Client, group: u64) {
-        let is_lost =
-            |link: &Link| matches!(&link.role, Role::Incoming(link) if link.queue() == Some(group));
-        let lost = self.links.iter().filter(|(_, link)| is_lost(link));
-        for handle in lost.map(|(handle, _)| *handle).collect::<Vec<_>>() {
+    pub(crate) fn on_queue_gone(&mut self, client: &mut Client, group: GroupId) {
+        let mut handles = Vec::new();
+        for (&handle, link) in &self.links {
+            if let Role::Incoming(incoming) = &link.role
+                && incoming.queue() == Some(group)
+            {
+                handles.push(handle);
+            }
+        }
+
+        for handle in handles {
             self.detach(client, handle, &queue_deleted());
         }
     }
 
-    /// Fails if the user has lost a permission that one of the links needs. Returns whether all are
-    /// decided.
-    pub(crate) fn check_access(&self, session: &mut Session) -> Result<bool, Refusal> {
+    /// Checks the permissions of all links again. Fails if the user has lost one of them.
+    pub(crate) fn check_access(&self, session: &mut Session) -> Result<AccessCheck, Refusal> {
         session.add_work(self.links.len());
-        let mut is_decided = true;
+        let mut check = AccessCheck::Allowed;
         for link in self.links.values() {
             let result = match &link.role {
-                Role::Incoming(link) => link.to.check(session),
+                Role::Incoming(link) => link.target.check_access(session),
                 Role::Outgoing(OutgoingLink {
                     feed: Feed::Queue { name, .. },
                     ..
@@ -443,10 +548,12 @@ impl Channel {
             };
             match result {
                 Err(refusal) if refusal.reason == Reason::AccessRefused => return Err(refusal),
-                Err(refusal) if refusal.reason == Reason::Undecided => is_decided = false,
+                Err(refusal) if refusal.reason == Reason::Undecided => {
+                    check = AccessCheck::Undecided;
+                }
                 _ => {}
             }
         }
-        Ok(is_decided)
+        Ok(check)
     }
 }

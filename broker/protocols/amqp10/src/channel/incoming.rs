@@ -9,14 +9,18 @@ use warren_machines::client::ChannelId;
 use warren_model::amqp10::message::{Incoming, Malformed, Property};
 use warren_model::amqp10::{Value, Writer, address};
 use warren_model::types::short_str::LEN_MAX;
+use warren_proto::GroupId;
 use warren_session::session::describe::LinkInfo;
 use warren_session::session::outflow::Outflow;
 use warren_session::session::publish::Message;
 use warren_session::session::{Answer, Confirm, NackCause, Need, Refusal, Session, decided};
 
 use super::attach::Role;
-use super::window::{Windows, ahead};
-use super::{Channel, Client, Failure, REQUEST_STEPS, Step, Waiting, queue_deleted, unattached};
+use super::window::{Windows, serial_difference};
+use super::{
+    Channel, Client, Failure, Progress, REQUEST_STEPS, UndecidedStep, Waiting, queue_deleted,
+    unattached,
+};
 use crate::codec::Fault;
 use crate::codec::fault::{
     DECODE_ERROR, INVALID_FIELD, MESSAGE_SIZE_EXCEEDED, NOT_FOUND, NOT_IMPLEMENTED,
@@ -35,36 +39,37 @@ const FIRST_CREDIT: u32 = 170;
 /// The longest delivery tag (section 2.8.7).
 const TAG_LEN_MAX: usize = 32;
 
-/// Where a link's messages go.
-pub(super) enum To {
-    /// `queue` is the group id of the queue that the address has named.
+/// Where an incoming link's messages go.
+pub(super) enum PublishTarget {
+    /// To an exchange, with a fixed routing key.
     Exchange {
         exchange: String,
         key: String,
-        queue: Option<u64>,
+        /// The queue that the address has named, if the exchange is the default one.
+        queue: Option<GroupId>,
     },
     /// To an exchange, with each message's subject as its routing key.
-    Subject {
-        exchange: String,
-    },
+    Subject { exchange: String },
     /// To the address in each message's `to`.
     Anonymous,
+    /// To the management node, as requests.
     Management,
 }
 
-impl To {
-    /// Refuses unless the user can publish with this exchange and routing key.
+impl PublishTarget {
+    /// The target with this exchange and routing key. Refuses unless the user can publish there.
     pub(super) fn exchange(
         session: &mut Session,
         exchange: &str,
         key: &str,
     ) -> Result<Self, Refusal> {
         session.check(Need::Publish(exchange, Some(key)))?;
-        let queue = session
-            .catalog()
-            .queue(session.vhost(), key)
-            .filter(|_| exchange.is_empty())
-            .map(|it| it.group);
+        let queue = if exchange.is_empty() {
+            let catalog = session.catalog();
+            catalog.queue(session.vhost(), key).map(|queue| queue.group)
+        } else {
+            None
+        };
         Ok(Self::Exchange {
             exchange: exchange.to_owned(),
             key: key.to_owned(),
@@ -72,7 +77,7 @@ impl To {
         })
     }
 
-    fn queue(&self) -> Option<u64> {
+    fn queue(&self) -> Option<GroupId> {
         if let Self::Exchange { queue, .. } = self {
             *queue
         } else {
@@ -80,8 +85,8 @@ impl To {
         }
     }
 
-    /// Repeats the checks of the attach.
-    pub(super) fn check(&self, session: &mut Session) -> Result<(), Refusal> {
+    /// Checks again that the user may publish to this target, as at the attach.
+    pub(super) fn check_access(&self, session: &mut Session) -> Result<(), Refusal> {
         match self {
             Self::Exchange { exchange, key, .. } => {
                 session.check(Need::Publish(exchange, Some(key)))
@@ -92,111 +97,174 @@ impl To {
     }
 }
 
+/// A link on which the client sends.
 pub(super) struct IncomingLink {
     handle: u32,
-    pub(super) to: To,
-    /// Whether all deliveries are settled by the client, or none; `None`: mixed.
-    is_settled: Option<bool>,
+    pub(super) target: PublishTarget,
+    settle_mode: SenderSettleMode,
+    /// The serial number that counts the client's deliveries on this link.
     delivery_count: u32,
+    /// How many more deliveries the client may send.
     credit: u32,
-    /// The credit after the last grant.
-    granted: u32,
+    /// The credit right after the last grant; 0 before the first one.
+    last_grant: u32,
+    /// Tracks how much room the link's queues have.
     outflow: Outflow,
+    /// The number of the link's deliveries that wait for their queues' confirms.
     unconfirmed: u32,
     /// Whether a queue has got a message of this link.
     has_routed: bool,
-    /// A delivery of which more transfers are to come.
+    /// A delivery of which more transfers are to come, and its bytes so far.
     unfinished: Option<(Delivery, BytesMut)>,
     /// The size of the last message that came in several transfers.
     last_size: Option<u64>,
     /// For the anonymous terminus: the tag of the last delivery, so that a detach can name its
     /// cause.
-    tag: Vec<u8>,
+    last_tag: Vec<u8>,
 }
 
+/// Whether the client settles its deliveries when it sends them: the attach's `snd_settle_mode`.
+#[derive(Clone, Copy)]
+enum SenderSettleMode {
+    Unsettled,
+    Settled,
+    /// Each delivery decides for itself.
+    Mixed,
+}
+
+impl SenderSettleMode {
+    fn allows(self, delivery: Delivery) -> bool {
+        match self {
+            Self::Unsettled => !delivery.is_settled,
+            Self::Settled => delivery.is_settled,
+            Self::Mixed => true,
+        }
+    }
+}
+
+/// One message from the client, as its transfers identify it.
 #[derive(Clone, Copy)]
 pub(super) struct Delivery {
     id: u32,
+    /// The client has settled the delivery, and so waits for no outcome.
     is_settled: bool,
 }
 
-/// The channel's publishes in the order in which the session numbers them.
+/// A delivery whose outcome the client waits for.
+#[derive(Clone, Copy)]
+struct AwaitedDelivery {
+    /// The handle of its link.
+    handle: u32,
+    id: u32,
+}
+
+/// Consecutive delivery ids, including both ends.
+#[derive(Clone, Copy)]
+struct DeliveryRange {
+    first: u32,
+    last: u32,
+}
+
+impl DeliveryRange {
+    fn single(id: u32) -> Self {
+        Self {
+            first: id,
+            last: id,
+        }
+    }
+}
+
+/// Maps the sequence numbers of a channel's publishes, which the session confirms, to the client's
+/// deliveries.
 #[derive(Default)]
 pub(super) struct Unconfirmed {
-    /// The number of the publish before the first of `deliveries`.
-    before: u64,
-    /// The handle and delivery-id of each; `None` if the client is not waiting for an outcome.
-    deliveries: VecDeque<Option<(u32, u32)>>,
-    /// A reusable buffer.
+    /// The number of publishes that were removed from the front of `deliveries`.
+    trimmed: u64,
+    /// One item for each later publish; `None` if the client is not waiting for an outcome.
+    deliveries: VecDeque<Option<AwaitedDelivery>>,
+    /// A reusable buffer for the session's confirms.
     confirms: Vec<Confirm>,
 }
 
 impl Unconfirmed {
-    fn take(&mut self, number: u64) -> Option<(u32, u32)> {
-        let at = number.checked_sub(self.before + 1)?;
-        self.deliveries.get_mut(at as usize)?.take()
+    /// The sequence number of the first publish in `deliveries`. Numbers begin at 1.
+    fn first_number(&self) -> u64 {
+        self.trimmed + 1
     }
 
+    /// Removes and returns the delivery of the publish with this sequence number.
+    fn take(&mut self, number: u64) -> Option<AwaitedDelivery> {
+        let position = number.checked_sub(self.first_number())?;
+        self.deliveries.get_mut(position as usize)?.take()
+    }
+
+    /// Forgets the oldest publishes for which the client no longer waits.
     fn trim(&mut self) {
         while self.deliveries.front().is_some_and(Option::is_none) {
             self.deliveries.pop_front();
-            self.before += 1;
+            self.trimmed += 1;
         }
     }
 
+    /// Forgets the deliveries of the link with this handle, so that they get no outcome.
     pub(super) fn discard(&mut self, session: &mut Session, handle: u32) {
         session.add_work(self.deliveries.len());
-        for delivery in &mut self.deliveries {
-            delivery.take_if(|(of, _)| *of == handle);
+        for slot in &mut self.deliveries {
+            if slot.is_some_and(|delivery| delivery.handle == handle) {
+                *slot = None;
+            }
         }
     }
 }
 
 impl IncomingLink {
-    pub(super) fn new(attach: &Attach<'_>, to: To) -> Self {
-        let outflow = Outflow::new(to.queue());
+    pub(super) fn new(attach: &Attach<'_>, target: PublishTarget) -> Self {
+        let outflow = Outflow::new(target.queue());
         Self {
             handle: attach.handle,
-            to,
-            is_settled: match attach.snd_settle_mode {
-                Some(UNSETTLED) => Some(false),
-                Some(SETTLED) => Some(true),
-                _ => None,
+            target,
+            settle_mode: match attach.snd_settle_mode {
+                Some(UNSETTLED) => SenderSettleMode::Unsettled,
+                Some(SETTLED) => SenderSettleMode::Settled,
+                _ => SenderSettleMode::Mixed,
             },
             delivery_count: attach.initial_delivery_count.unwrap_or(0),
             credit: 0,
-            granted: 0,
+            last_grant: 0,
             outflow,
             unconfirmed: 0,
             has_routed: false,
             unfinished: None,
             last_size: None,
-            tag: Vec::new(),
+            last_tag: Vec::new(),
         }
     }
 
-    pub(super) fn queue(&self) -> Option<u64> {
-        self.to.queue()
+    /// The queue that the link's address names, if it names one.
+    pub(super) fn queue(&self) -> Option<GroupId> {
+        self.target.queue()
     }
 
     /// Grants credit if half of the last grant is used, and the queues have room for twice what is
     /// left. Waits for the end of a delivery, because clients disagree on whether an unfinished one
     /// counts.
     pub(super) fn renew_credit(&mut self, client: &mut Client, windows: &mut Windows) {
-        if self.credit > self.granted / 2 || self.unfinished.is_some() {
+        if self.credit > self.last_grant / 2 || self.unfinished.is_some() {
             return;
         }
         let room = self.outflow.room(&client.session).min(CREDIT as usize) as u32;
-        let credit = match self.to {
-            To::Management => CREDIT,
-            _ if self.granted == 0 => room.min(FIRST_CREDIT),
+        let credit = match self.target {
+            PublishTarget::Management => CREDIT,
+            _ if self.last_grant == 0 => room.min(FIRST_CREDIT),
             _ => room,
         };
         if credit < (2 * self.credit).max(1) {
             windows.short_of_credit.insert(self.handle);
             return;
         }
-        (self.credit, self.granted) = (credit, credit);
+
+        self.credit = credit;
+        self.last_grant = credit;
         self.outflow.on_granted();
         self.send_flow(client, windows);
     }
@@ -214,7 +282,7 @@ impl IncomingLink {
     pub(super) fn on_flow(&mut self, client: &mut Client, windows: &mut Windows, flow: &Flow<'_>) {
         // A sender may give up credit by advancing its count.
         if let Some(count) = flow.delivery_count
-            && let Ok(unused) = u32::try_from(ahead(count, self.delivery_count))
+            && let Ok(unused) = u32::try_from(serial_difference(count, self.delivery_count))
         {
             self.delivery_count = count;
             self.credit = self.credit.saturating_sub(unused);
@@ -225,31 +293,36 @@ impl IncomingLink {
         }
     }
 
+    /// Removes the unfinished delivery, and subtracts its bytes from the connection's budget.
     pub(super) fn take_unfinished(&mut self, client: &mut Client) -> Option<(Delivery, BytesMut)> {
-        let unfinished = self.unfinished.take()?;
-        client.buffered.unfinished -= unfinished.1.len();
-        Some(unfinished)
+        let (delivery, bytes) = self.unfinished.take()?;
+        client.buffered.unfinished -= bytes.len();
+        Some((delivery, bytes))
     }
 
+    /// Checks the first transfer of a delivery, and charges the link's credit for it.
     fn begin_delivery(&mut self, transfer: &Transfer<'_>) -> Result<Delivery, Failure> {
-        self.tag.clear();
+        self.last_tag.clear();
         let (Some(id), Some(tag)) = (transfer.delivery_id, transfer.delivery_tag) else {
             return Failure::link(
                 INVALID_FIELD,
                 "the first transfer of a delivery needs delivery-id and delivery-tag",
             );
         };
-        if matches!(self.to, To::Anonymous) && tag.len() <= TAG_LEN_MAX {
-            self.tag.extend_from_slice(tag);
+        if matches!(self.target, PublishTarget::Anonymous) && tag.len() <= TAG_LEN_MAX {
+            self.last_tag.extend_from_slice(tag);
         }
-        if let Some(format @ 1..) = transfer.message_format {
+        if let Some(format) = transfer.message_format
+            && format != 0
+        {
             return Failure::link(
                 NOT_IMPLEMENTED,
                 format!("message-format {format} not supported"),
             );
         }
-        // A sender may count on RabbitMQ's credit, which ignores sizes. The connection's limits
-        // then hold it back.
+
+        // A sender may count on RabbitMQ's credit, which ignores sizes, so some transfers without
+        // credit are tolerated. The connection's limits then hold the sender back.
         if self.credit == 0 && self.unconfirmed >= CREDIT {
             return Failure::link(TRANSFER_LIMIT_EXCEEDED, "a transfer without link credit");
         }
@@ -261,7 +334,7 @@ impl IncomingLink {
         })
     }
 
-    /// Returns the message if this transfer completes it.
+    /// Adds a transfer to its delivery. Returns the delivery and its message if they are complete.
     fn assemble(
         &mut self,
         client: &mut Client,
@@ -272,7 +345,9 @@ impl IncomingLink {
             Some(unfinished) => unfinished,
             None => (self.begin_delivery(transfer)?, BytesMut::new()),
         };
-        if let Some(id) = transfer.delivery_id.filter(|id| *id != delivery.id) {
+        if let Some(id) = transfer.delivery_id
+            && id != delivery.id
+        {
             let text = format!(
                 "delivery-id {id} in a transfer that continues delivery {}",
                 delivery.id
@@ -282,7 +357,10 @@ impl IncomingLink {
         if transfer.aborted {
             return Ok(None);
         }
-        delivery.is_settled |= transfer.settled == Some(true);
+        if transfer.settled == Some(true) {
+            delivery.is_settled = true;
+        }
+
         let size = bytes.len() + payload.len();
         let limits = client.session.limits();
         let size_max = limits.message_size_max;
@@ -295,22 +373,24 @@ impl IncomingLink {
             }
             if bytes.is_empty() {
                 // No frame says how large the message will be.
-                client
-                    .session
-                    .announce(self.last_size.unwrap_or(size_max))?;
+                let expected_size = self.last_size.unwrap_or(size_max);
+                client.session.announce(expected_size)?;
             }
             bytes.extend_from_slice(&payload);
             client.buffered.unfinished += size;
             self.unfinished = Some((delivery, bytes));
             return Ok(None);
         }
-        if self.is_settled == Some(!delivery.is_settled) && !matches!(self.to, To::Management) {
+
+        let is_request = matches!(self.target, PublishTarget::Management);
+        if !self.settle_mode.allows(delivery) && !is_request {
             let text = format!(
                 "settled = {} contradicts the link's snd-settle-mode",
                 delivery.is_settled
             );
             return Failure::link(INVALID_FIELD, text);
         }
+        // A message in a single transfer is not copied.
         if bytes.is_empty() {
             return Ok(Some((delivery, payload)));
         }
@@ -327,66 +407,50 @@ impl IncomingLink {
         incoming: Incoming<'_>,
         is_settled: bool,
     ) -> Result<bool, Failure> {
-        let (exchange, routing_key) = match &self.to {
-            To::Exchange { exchange, key, .. } => (Cow::from(exchange), Cow::from(key)),
-            To::Subject { exchange } => {
-                match incoming
-                    .sections
-                    .property(Property::Subject)
-                    .as_str()
-                    .unwrap_or_default()
-                {
-                    subject if subject.len() <= LEN_MAX => {
-                        (Cow::from(exchange), Cow::from(subject))
-                    }
-                    _ => {
-                        return Failure::link(
-                            PRECONDITION_FAILED,
-                            format!("the subject has over {LEN_MAX} bytes"),
-                        );
-                    }
+        let (exchange, routing_key) = match &self.target {
+            PublishTarget::Exchange { exchange, key, .. } => (Cow::from(exchange), Cow::from(key)),
+            PublishTarget::Subject { exchange } => {
+                let subject = incoming.sections.property(Property::Subject);
+                let subject = subject.as_str().unwrap_or_default();
+                if subject.len() > LEN_MAX {
+                    let text = format!("the subject has over {LEN_MAX} bytes");
+                    return Failure::link(PRECONDITION_FAILED, text);
                 }
+                (Cow::from(exchange), Cow::from(subject))
             }
-            _ => match incoming
-                .sections
-                .property(Property::To)
-                .as_str()
-                .map(|to| (to, address::target(to)))
-            {
-                Some((_, Some(target))) => target,
-                Some((to, None)) => {
-                    return Failure::link(
-                        PRECONDITION_FAILED,
-                        format!("bad 'to' address string: {to}"),
-                    );
-                }
-                None => {
-                    return Failure::link(
-                        PRECONDITION_FAILED,
-                        "anonymous terminus requires 'to' address to be set",
-                    );
-                }
-            },
+            PublishTarget::Anonymous | PublishTarget::Management => {
+                let Some(to) = incoming.sections.property(Property::To).as_str() else {
+                    let text = "anonymous terminus requires 'to' address to be set";
+                    return Failure::link(PRECONDITION_FAILED, text);
+                };
+                let Some(exchange_and_key) = address::target(to) else {
+                    let text = format!("bad 'to' address string: {to}");
+                    return Failure::link(PRECONDITION_FAILED, text);
+                };
+                exchange_and_key
+            }
         };
-        let head = incoming.head;
-        let body = std::slice::from_ref(&incoming.body).into();
+
         let message = Message {
             exchange,
             routing_key,
-            head,
-            body,
+            head: incoming.head,
+            body: std::slice::from_ref(&incoming.body).into(),
             is_mandatory: !is_settled,
             is_settled,
         };
         Ok(session.publish(id, &message, Some(&mut self.outflow))?)
     }
 
+    /// Decodes and publishes a complete message. If a queue gets it, its outcome follows the
+    /// queue's confirm. Otherwise the delivery is settled at once.
     fn on_message(
         &mut self,
         client: &mut Client,
         id: ChannelId,
         unconfirmed: &mut Unconfirmed,
-        (delivery, payload): &(Delivery, Bytes),
+        delivery: Delivery,
+        payload: &Bytes,
     ) -> Result<(), Failure> {
         let channel = id.number;
         let incoming = match Incoming::read(payload) {
@@ -399,51 +463,76 @@ impl IncomingLink {
                 return Failure::link(INVALID_FIELD, error.to_string());
             }
         };
-        if let Value::Binary(user) = incoming.sections.property(Property::UserId)
-            && let Err(refusal) = client
-                .session
-                .check(Need::UserId(&String::from_utf8_lossy(user)))
-        {
-            return Failure::link(UNAUTHORIZED_ACCESS, refusal.text);
+        if let Value::Binary(user) = incoming.sections.property(Property::UserId) {
+            let user = String::from_utf8_lossy(user);
+            if let Err(refusal) = client.session.check(Need::UserId(&user)) {
+                return Failure::link(UNAUTHORIZED_ACCESS, refusal.text);
+            }
         }
+
         let is_routed = match self.publish(&mut client.session, id, incoming, delivery.is_settled) {
             Ok(is_routed) => is_routed,
-            Err(Failure::Link(fault))
-                if fault.condition == NOT_FOUND && !matches!(self.to, To::Anonymous) =>
-            {
-                delivery.settle(client, channel, State::RELEASED);
-                return Err(Failure::Link(fault));
-            }
-            Err(Failure::Link(fault))
-                if !delivery.is_settled && fault.condition != UNAUTHORIZED_ACCESS =>
-            {
-                let error = Some(fault.error());
-                delivery.settle(client, channel, State::Rejected(Rejected { error }));
-                return Ok(());
-            }
+            Err(Failure::Link(fault)) => return self.on_refused(client, channel, delivery, fault),
             Err(failure) => return Err(failure),
         };
+
+        // The session numbers every unsettled publish, even one without a route.
         if !delivery.is_settled {
-            unconfirmed
-                .deliveries
-                .push_back(is_routed.then_some((self.handle, delivery.id)));
-            self.unconfirmed += u32::from(is_routed);
-        }
-        match is_routed {
-            true => self.has_routed = true,
-            // The metadata can show the deletion before the session's event tells of it.
-            false if self.has_routed && self.queue().is_some() => {
-                return Err(Failure::Link(queue_deleted()));
+            let mut awaited = None;
+            if is_routed {
+                awaited = Some(AwaitedDelivery {
+                    handle: self.handle,
+                    id: delivery.id,
+                });
+                self.unconfirmed += 1;
             }
-            false => delivery.settle(client, channel, State::RELEASED),
+            unconfirmed.deliveries.push_back(awaited);
+        }
+
+        if is_routed {
+            self.has_routed = true;
+        } else if self.has_routed && self.queue().is_some() {
+            // The metadata can show the deletion before the session's event tells of it.
+            return Err(Failure::Link(queue_deleted()));
+        } else {
+            delivery.settle(client, channel, State::RELEASED);
         }
         Ok(())
     }
 
+    /// Handles a publish that the session has refused. Rejects only the delivery where that is
+    /// possible. Fails the link if its target is gone, the user lacks a permission, or the client
+    /// waits for no outcome.
+    fn on_refused(
+        &self,
+        client: &mut Client,
+        channel: u16,
+        delivery: Delivery,
+        fault: Fault,
+    ) -> Result<(), Failure> {
+        let has_fixed_target = !matches!(self.target, PublishTarget::Anonymous);
+        if fault.condition == NOT_FOUND && has_fixed_target {
+            delivery.settle(client, channel, State::RELEASED);
+            return Err(Failure::Link(fault));
+        }
+        if delivery.is_settled || fault.condition == UNAUTHORIZED_ACCESS {
+            return Err(Failure::Link(fault));
+        }
+
+        let error = Some(fault.error());
+        delivery.settle(client, channel, State::Rejected(Rejected { error }));
+        Ok(())
+    }
+
+    /// The link's state, for listings.
     pub(super) fn describe(&self, client: &Client) -> LinkInfo {
         LinkInfo {
             handle: self.handle,
-            is_settled: self.is_settled,
+            is_settled: match self.settle_mode {
+                SenderSettleMode::Unsettled => Some(false),
+                SenderSettleMode::Settled => Some(true),
+                SenderSettleMode::Mixed => None,
+            },
             max_message_size: Some(client.session.limits().message_size_max),
             delivery_count: self.delivery_count,
             credit: self.credit,
@@ -454,44 +543,47 @@ impl IncomingLink {
 }
 
 impl Delivery {
+    /// Tells the client the delivery's outcome, unless it has settled the delivery itself.
     fn settle(self, client: &mut Client, channel: u16, state: State<'_>) {
         if !self.is_settled {
-            settle(client, channel, (self.id, self.id), state);
+            settle(client, channel, DeliveryRange::single(self.id), state);
         }
     }
 }
 
-fn settle(client: &mut Client, channel: u16, (first, last): (u32, u32), state: State<'_>) {
+/// Sends the disposition that settles a range of the client's deliveries with this outcome.
+fn settle(client: &mut Client, channel: u16, range: DeliveryRange, state: State<'_>) {
     let disposition = Disposition {
         is_receiver: true,
-        first,
-        last: (last != first).then_some(last),
+        first: range.first,
+        last: (range.last != range.first).then_some(range.last),
         settled: true,
         state: Some(state),
     };
     client.send(channel, &disposition);
 }
 
+/// Settles a delivery that a queue has not taken. It is released if the queue was deleted, and
+/// otherwise rejected with the queue's name and the reason.
 fn settle_refused(client: &mut Client, channel: u16, id: u32, cause: NackCause) {
-    let (group, condition, what, reason) = match cause {
-        NackCause::Full(group) => (
-            group,
-            RESOURCE_LIMIT_EXCEEDED,
-            "exceeded maximum length",
-            "maxlen",
-        ),
-        NackCause::Unavailable(group) => {
-            (group, PRECONDITION_FAILED, "is unavailable", "unavailable")
-        }
-        NackCause::Deleted => return settle(client, channel, (id, id), State::RELEASED),
+    let range = DeliveryRange::single(id);
+    let (NackCause::Full(group) | NackCause::Unavailable(group)) = cause else {
+        return settle(client, channel, range, State::RELEASED);
     };
     let queue = client
         .session
         .catalog()
         .queue_by_group(group)
-        .map(|it| it.name.clone())
+        .map(|queue| queue.name.clone())
         .unwrap_or_default();
-    let fault = Fault::new(condition, format!("queue '{queue}' {what}"));
+
+    let (fault, reason) = if matches!(cause, NackCause::Full(_)) {
+        let text = format!("queue '{queue}' exceeded maximum length");
+        (Fault::new(RESOURCE_LIMIT_EXCEEDED, text), "maxlen")
+    } else {
+        let text = format!("queue '{queue}' is unavailable");
+        (Fault::new(PRECONDITION_FAILED, text), "unavailable")
+    };
     let info = Writer::collect(|out| {
         out.map(|map| {
             map.symbol_key("queue").put(&*queue);
@@ -503,14 +595,10 @@ fn settle_refused(client: &mut Client, channel: u16, id: u32, cause: NackCause) 
         info,
         ..fault.error()
     });
-    settle(
-        client,
-        channel,
-        (id, id),
-        State::Rejected(Rejected { error }),
-    );
+    settle(client, channel, range, State::Rejected(Rejected { error }));
 }
 
+/// Fails if a message of `size` bytes is larger than `max`.
 pub(super) fn check_size(size: usize, max: u64) -> Result<(), Fault> {
     if size as u64 <= max {
         return Ok(());
@@ -532,7 +620,9 @@ impl Channel {
         })
     }
 
-    /// Handles a link's next message, if `assemble` returns one.
+    /// Calls `assemble` on the incoming link with this handle. If that yields a complete message,
+    /// publishes it, or performs it as a request to the management node. A fault of the link
+    /// detaches it. An error ends the channel.
     pub(super) fn receive(
         &mut self,
         client: &mut Client,
@@ -547,33 +637,36 @@ impl Channel {
             Some(Role::Detached) => return Ok(()),
             Some(Role::Outgoing(_)) | None => return Err(unattached(handle)),
         };
+
         let result = match assemble(link, client) {
-            Ok(Some((delivery, request))) if matches!(link.to, To::Management) => {
+            Ok(Some((delivery, request))) if matches!(link.target, PublishTarget::Management) => {
                 delivery.settle(client, self.windows.channel, State::ACCEPTED);
                 link.renew_credit(client, &mut self.windows);
                 return self.on_request(client, handle, &request);
             }
-            Ok(Some(message)) => link
-                .on_message(client, self.id, &mut self.unconfirmed, &message)
-                .inspect_err(|failure| {
-                    if let Failure::Undecided = failure {
-                        self.waiting = Some(Waiting::Undecided(
-                            Step::Publish(handle, message.0),
-                            message.1,
-                        ));
-                    }
-                }),
-            other => other.map(drop),
+            Ok(Some((delivery, message))) => {
+                let unconfirmed = &mut self.unconfirmed;
+                let result = link.on_message(client, self.id, unconfirmed, delivery, &message);
+                if matches!(result, Err(Failure::Undecided)) {
+                    let step = UndecidedStep::Publish { handle, delivery };
+                    self.waiting = Some(Waiting::Undecided(step, message));
+                }
+                result
+            }
+            Ok(None) => Ok(()),
+            Err(failure) => Err(failure),
         };
+
         match result {
             Ok(()) => link.renew_credit(client, &mut self.windows),
             Err(Failure::Link(fault)) => {
+                let tag = &link.last_tag;
                 let info = Writer::collect(|out| {
-                    if !link.tag.is_empty() {
-                        out.map(|map| map.symbol_key("delivery-tag").put(Value::Binary(&link.tag)));
+                    if !tag.is_empty() {
+                        out.map(|map| map.symbol_key("delivery-tag").put(Value::Binary(tag)));
                     }
                 });
-                self.detach_with(client, handle, &fault, Value::from_trusted(&info));
+                self.detach_with_info(client, handle, &fault, Value::from_trusted(&info));
             }
             Err(Failure::Channel(fault)) => return Err(fault),
             Err(Failure::Undecided) => {}
@@ -581,6 +674,8 @@ impl Channel {
         Ok(())
     }
 
+    /// Starts a request to the management node, which has arrived on the link with this handle. An
+    /// error ends the channel.
     pub(super) fn on_request(
         &mut self,
         client: &mut Client,
@@ -590,19 +685,20 @@ impl Channel {
         // Arguments are as large at most as in AMQP 0-9-1, where they are in one frame.
         check_size(payload.len(), client.session.limits().frame_max.into())?;
         client.session.add_work(REQUEST_STEPS);
-        let pair = self.pair_of(client, handle)?;
-        let mut request = management::Call::default();
-        let Some(started) =
-            decided(request.start(&mut client.session, self.id, payload)).transpose()
-        else {
-            self.waiting = Some(Waiting::Undecided(Step::Request(handle), payload.clone()));
-            return Ok(());
-        };
-        let waiting = Waiting::Management(request, pair);
-        if started != Ok(true) {
-            return self.on_answer(client, waiting, started.map(|_| Answer::Done));
+        let reply_handle = self.find_reply_link(client, handle)?;
+
+        let mut call = management::Call::default();
+        let progress = decided(call.start(&mut client.session, self.id, payload));
+        let waiting = Waiting::Management { call, reply_handle };
+        match progress {
+            Ok(None) => {
+                let step = UndecidedStep::Request { handle };
+                self.waiting = Some(Waiting::Undecided(step, payload.clone()));
+            }
+            Ok(Some(Progress::AwaitsAnswer)) => self.waiting = Some(waiting),
+            Ok(Some(Progress::Done)) => self.on_answer(client, waiting, Ok(Answer::Done))?,
+            Err(refusal) => self.on_answer(client, waiting, Err(refusal))?,
         }
-        self.waiting = Some(waiting);
         Ok(())
     }
 
@@ -624,33 +720,43 @@ impl Channel {
         let unconfirmed = &mut self.unconfirmed;
         let mut confirms = std::mem::take(&mut unconfirmed.confirms);
         client.session.take_confirms(self.id, &mut confirms);
-        let mut accepted: Option<(u32, u32)> = None;
+
+        // The accepted deliveries whose disposition is not sent yet, because it may still grow.
+        let mut accepted: Option<DeliveryRange> = None;
         for confirm in confirms.drain(..) {
-            let (numbers, cause) = match confirm {
+            let (numbers, nack_cause) = match confirm {
                 Confirm::Ack {
                     tag,
                     multiple: true,
-                } => (unconfirmed.before + 1..=tag, None),
+                } => (unconfirmed.first_number()..=tag, None),
                 Confirm::Ack { tag, .. } => (tag..=tag, None),
                 Confirm::Nack { tag, cause } => (tag..=tag, Some(cause)),
             };
-            for (handle, id) in numbers.filter_map(|number| unconfirmed.take(number)) {
-                match (cause, &mut accepted) {
-                    (Some(cause), _) => settle_refused(client, channel, id, cause),
-                    (None, Some((_, last))) if last.checked_add(1) == Some(id) => *last = id,
-                    (None, _) => {
-                        if let Some(range) = accepted.replace((id, id)) {
-                            settle(client, channel, range, State::ACCEPTED);
-                        }
+            for number in numbers {
+                let Some(AwaitedDelivery { handle, id }) = unconfirmed.take(number) else {
+                    continue;
+                };
+                if let Some(cause) = nack_cause {
+                    settle_refused(client, channel, id, cause);
+                } else if let Some(range) = &mut accepted
+                    && range.last.checked_add(1) == Some(id)
+                {
+                    range.last = id;
+                } else {
+                    if let Some(range) = accepted {
+                        settle(client, channel, range, State::ACCEPTED);
                     }
+                    accepted = Some(DeliveryRange::single(id));
                 }
-                if let Some(Role::Incoming(link)) =
-                    self.links.get_mut(&handle).map(|link| &mut link.role)
+
+                if let Some(link) = self.links.get_mut(&handle)
+                    && let Role::Incoming(link) = &mut link.role
                 {
                     link.unconfirmed -= 1;
                 }
             }
         }
+
         if let Some(range) = accepted {
             settle(client, channel, range, State::ACCEPTED);
         }

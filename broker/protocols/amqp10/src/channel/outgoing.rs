@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use warren_directory::direct_reply::{AcceptedReply, Registration};
 use warren_machines::metadata::Kind;
 use warren_model::amqp10::{Value, Writer};
@@ -22,7 +22,7 @@ use warren_session::session::{Modification, Parcel, Session, Tags};
 
 use super::attach::Role;
 use super::incoming::check_size;
-use super::window::{Windows, ahead};
+use super::window::{Windows, serial_difference};
 use super::{BYTES_PER_STEP, Channel, Client};
 use crate::codec::fault::{INVALID_FIELD, PRECONDITION_FAILED, RESOURCE_LIMIT_EXCEEDED};
 use crate::codec::performative::{Attach, Disposition, Flow, Modified, SETTLED, State, Transfer};
@@ -30,18 +30,22 @@ use crate::codec::{Fault, frame};
 
 /// Where a link's messages come from.
 pub(super) enum Feed {
-    /// `filter` is the encoded map of the filters in force, or empty.
+    /// A consumer on a queue.
     Queue {
         consumer: u32,
         name: QueueName,
         kind: Kind,
+        /// The encoded map of the filters in force, or empty.
         filter: Bytes,
     },
+    /// Direct replies, which arrive as long as the registration exists.
     Replies(Registration),
+    /// The answers of the management node.
     Management,
 }
 
 impl Feed {
+    /// The id of the link's consumer, if its messages come from a queue.
     pub(super) fn consumer(&self) -> Option<u32> {
         if let Self::Queue { consumer, .. } = self {
             Some(*consumer)
@@ -51,31 +55,38 @@ impl Feed {
     }
 }
 
+/// A link on which the client receives.
 pub(super) struct OutgoingLink {
     handle: u32,
     pub(super) feed: Feed,
+    /// The broker settles the deliveries when it sends them.
     pub(super) is_settled: bool,
+    /// The size in bytes of the largest message that the client accepts.
     size_max: Option<u64>,
+    /// The serial number that counts the link's deliveries, and the credit that drains have used.
     delivery_count: u32,
+    /// How many more deliveries the client accepts.
     credit: u32,
     /// How many of the queue's deliveries were passed on. Unlike `delivery_count`, a drain does not
     /// advance it.
-    taken: u64,
+    forwarded_count: u64,
     /// How many of the link's messages wait for the client's window.
     unsent: u32,
-    /// The client's last flow, until it is in force. It waits while `answer` is owed.
-    next: Option<Credit>,
-    answer: Option<OwedFlow>,
+    /// The client's last flow, until it is in force. It waits while there is a `pending_answer`.
+    pending_flow: Option<ClientFlow>,
+    /// The answer to the flow that is in force, until it is sent.
+    pending_answer: Option<FlowAnswer>,
     has_had_flow: bool,
-    /// For a queue with a single active consumer: whether this is the one, and what the client was
-    /// told.
+    /// Whether this is the queue's single active consumer. `None` for other kinds of queues, and
+    /// until the queue has said so.
     is_active: Option<bool>,
-    told_active: Option<bool>,
+    /// The value of `is_active` that the client was last told.
+    reported_active: Option<bool>,
 }
 
 /// The link's fields of a flow from the client.
 #[derive(Clone, Copy)]
-struct Credit {
+struct ClientFlow {
     delivery_count: u32,
     credit: Option<u32>,
     drain: bool,
@@ -83,8 +94,8 @@ struct Credit {
 }
 
 /// The answer to a flow with drain or echo.
-#[derive(Clone, Copy)]
-struct OwedFlow {
+#[derive(Clone, Copy, Default)]
+struct FlowAnswer {
     drain: bool,
     /// The queue's number of ready messages, once it has answered.
     available: Option<u32>,
@@ -92,40 +103,55 @@ struct OwedFlow {
 
 /// A message that waits for the client's window.
 pub(super) enum Unsent {
+    /// A message from a queue.
     Delivery(Delivery),
+    /// A direct reply.
     Reply(Box<AcceptedReply>),
     /// An answer of the management node.
     Answer(Bytes),
-    /// What remains of a message whose first transfers were sent, and the size of the buffer that
-    /// it keeps.
-    Rest(Bytes, usize),
+    /// What remains of a message whose first transfers were sent.
+    Remainder {
+        bytes: Bytes,
+        /// The size of the buffer that `bytes` keep in memory.
+        buffer_len: usize,
+    },
 }
 
 impl Unsent {
+    /// The memory that the message takes up.
     fn bytes(&self) -> usize {
-        size_of::<Self>()
-            + match self {
-                Self::Delivery(delivery) => delivery.payload.len(),
-                Self::Reply(accepted) => accepted.guard.bytes(),
-                Self::Answer(bytes) => bytes.len(),
-                Self::Rest(_, kept) => *kept,
-            }
+        let content_len = match self {
+            Self::Delivery(delivery) => delivery.payload.len(),
+            Self::Reply(accepted) => accepted.guard.bytes(),
+            Self::Answer(bytes) => bytes.len(),
+            Self::Remainder { buffer_len, .. } => *buffer_len,
+        };
+        size_of::<Self>() + content_len
     }
 }
 
-/// Whether transfers begin a delivery, or continue one from an [`Unsent::Rest`].
+/// Whether transfers begin a delivery, or continue one from an [`Unsent::Remainder`].
 #[derive(Clone, Copy)]
 enum Part {
     First { tag: u64 },
-    Later { kept: usize },
+    Later { buffer_len: usize },
 }
 
-/// What a channel sends. A delivery's id is its delivery tag in the session less one, cut to 32
-/// bits.
+/// What limits the transfers of a channel.
+struct TransferLimits<'a> {
+    windows: &'a mut Windows,
+    /// The maximum size of a frame in bytes.
+    frame_max: u32,
+}
+
+/// The state of the transfers that a channel sends.
 #[derive(Default)]
 pub(super) struct Transfers {
-    /// Messages and their links' handles. They count as output that the client has not read.
+    /// Messages that wait for the client's window, with their links' handles. They count as output
+    /// that the client has not read.
     unsent: VecDeque<(u32, Unsent)>,
+    /// The session's delivery tag of the last message from a queue. The client's 32-bit delivery ids
+    /// are expanded to the tags near it.
     last_tag: u64,
 }
 
@@ -134,10 +160,8 @@ impl Transfers {
     pub(super) fn discard(&mut self, session: &mut Session, is_dropped: impl Fn(u32) -> bool) {
         session.add_work(self.unsent.len());
         let dropped = self.unsent.iter().filter(|(handle, _)| is_dropped(*handle));
-        session.count_untaken(
-            0,
-            dropped.map(|(_, message)| message.bytes()).sum::<usize>(),
-        );
+        let dropped_bytes: usize = dropped.map(|(_, message)| message.bytes()).sum();
+        session.count_untaken(0, dropped_bytes);
         self.unsent.retain(|(handle, _)| !is_dropped(*handle));
     }
 }
@@ -151,88 +175,105 @@ impl OutgoingLink {
             size_max: attach.max_message_size.filter(|max| *max > 0),
             delivery_count: 0,
             credit: 0,
-            taken: 0,
+            forwarded_count: 0,
             unsent: 0,
-            next: None,
-            answer: None,
+            pending_flow: None,
+            pending_answer: None,
             has_had_flow: false,
             is_active: None,
-            told_active: None,
+            reported_active: None,
         }
     }
 
+    /// Handles the client's flow. It replaces one that is not in force yet, but keeps its echo.
     pub(super) fn on_flow(&mut self, client: &mut Client, windows: &Windows, flow: &Flow<'_>) {
         self.has_had_flow = true;
-        self.next = Some(Credit {
+        self.pending_flow = Some(ClientFlow {
             delivery_count: flow.delivery_count.unwrap_or(0),
             credit: flow.link_credit,
             drain: flow.drain,
-            echo: flow.echo || self.next.is_some_and(|replaced| replaced.echo),
+            echo: flow.echo || self.pending_flow.is_some_and(|replaced| replaced.echo),
         });
-        self.advance(client, windows);
+        self.process_flows(client, windows);
     }
 
+    /// Notes that the queue has answered a drain or an echo, with its number of ready messages.
     pub(super) fn on_granted(&mut self, ready: u64) {
-        if let Some(answer) = &mut self.answer {
+        if let Some(answer) = &mut self.pending_answer {
             answer.available = Some(ready.try_into().unwrap_or(u32::MAX));
         }
     }
 
+    /// Notes whether the link has become the queue's single active consumer.
     pub(super) fn on_active(&mut self, is_active: bool) {
         self.is_active = Some(is_active);
     }
 
     /// Sends the flows that are due, which never overtake the link's transfers, and puts the
     /// client's last flow in force.
-    fn advance(&mut self, client: &mut Client, windows: &Windows) {
+    fn process_flows(&mut self, client: &mut Client, windows: &Windows) {
         loop {
-            if let Some(answer) = self.answer {
-                if answer.available.is_none() || self.unsent > 0 {
+            if let Some(answer) = self.pending_answer {
+                let has_queue_answered = answer.available.is_some();
+                if !has_queue_answered || self.unsent > 0 {
                     return;
                 }
-                self.answer = None;
+                self.pending_answer = None;
+                // A drain uses up the credit that is left.
                 if answer.drain {
-                    self.delivery_count = self
-                        .delivery_count
-                        .wrapping_add(std::mem::take(&mut self.credit));
+                    self.delivery_count = self.delivery_count.wrapping_add(self.credit);
+                    self.credit = 0;
                 }
                 self.send_flow(client, windows, answer);
             }
-            let Some(next) = self.next.take() else { break };
-            self.grant(&mut client.session, next);
+
+            let Some(flow) = self.pending_flow.take() else {
+                break;
+            };
+            self.apply_flow(&mut client.session, flow);
         }
-        if self.is_active != self.told_active && self.has_had_flow && self.unsent == 0 {
-            let drain = false;
-            let available = None;
-            self.send_flow(client, windows, OwedFlow { drain, available });
+
+        let has_activity_changed = self.is_active != self.reported_active;
+        if has_activity_changed && self.has_had_flow && self.unsent == 0 {
+            self.send_flow(client, windows, FlowAnswer::default());
         }
     }
 
-    fn grant(&mut self, session: &mut Session, flow: Credit) {
+    /// Puts the client's flow in force, and passes the new credit on to the link's queue.
+    fn apply_flow(&mut self, session: &mut Session, flow: ClientFlow) {
         if let Some(credit) = flow.credit {
-            let left = i64::from(credit) - ahead(self.delivery_count, flow.delivery_count);
-            self.credit = left.clamp(0, u32::MAX.into()) as u32;
+            // Deliveries that the client had not seen yet have used a part of its credit.
+            let in_transit = serial_difference(self.delivery_count, flow.delivery_count);
+            let remaining = i64::from(credit) - in_transit;
+            self.credit = remaining.clamp(0, u32::MAX.into()) as u32;
         }
-        let drain = flow.drain;
-        let consumer = self.feed.consumer();
-        if let Some(consumer) = consumer {
-            session.grant(
-                consumer,
-                self.taken + u64::from(self.credit),
-                drain,
-                flow.echo,
-            );
-        }
-        let available = consumer.is_none().then_some(0);
-        self.answer = (drain || flow.echo).then_some(OwedFlow { drain, available });
+
+        let available = if let Some(consumer) = self.feed.consumer() {
+            let last_allowed = self.forwarded_count + u64::from(self.credit);
+            session.grant(consumer, last_allowed, flow.drain, flow.echo);
+            None
+        } else {
+            // Without a queue, there is no answer to wait for.
+            Some(0)
+        };
+
+        let needs_answer = flow.drain || flow.echo;
+        self.pending_answer = needs_answer.then_some(FlowAnswer {
+            drain: flow.drain,
+            available,
+        });
     }
 
-    fn send_flow(&mut self, client: &mut Client, windows: &Windows, answer: OwedFlow) {
+    /// Sends a flow with the link's state. It also tells of a change of the single active consumer.
+    fn send_flow(&mut self, client: &mut Client, windows: &Windows, answer: FlowAnswer) {
+        let has_activity_changed = self.is_active != self.reported_active;
+        self.reported_active = self.is_active;
         let properties = Writer::collect(|out| {
-            if std::mem::replace(&mut self.told_active, self.is_active) != self.is_active {
+            if has_activity_changed {
                 out.map(|map| map.symbol_key("rabbitmq:active").put(self.is_active));
             }
         });
+
         let flow = Flow {
             handle: Some(self.handle),
             delivery_count: Some(self.delivery_count),
@@ -245,56 +286,68 @@ impl OutgoingLink {
         windows.send_flow(client, flow);
     }
 
+    /// Whether credit is left after the messages that wait already.
     fn has_credit(&self) -> bool {
         self.credit > self.unsent
     }
 
-    /// Writes as many transfers of a message as the window allows, and returns what remains.
-    fn write(
+    /// Writes as many transfers of a message as the window allows, and returns what remains. The
+    /// message's bytes are `head`, which is copied, and then `tail`, which may be shared.
+    fn write_transfers(
         &mut self,
         output: &mut Output,
-        (windows, frame_max): (&mut Windows, u32),
+        limits: TransferLimits<'_>,
         part: Part,
         mut head: &[u8],
-        mut rest: Bytes,
+        mut tail: Bytes,
     ) -> Result<Option<Unsent>, Fault> {
-        let mut id = if let Part::First { tag } = part {
-            Some(delivery_id(tag))
-        } else {
-            None
-        };
-        if id.is_some() {
-            check_size(head.len() + rest.len(), self.size_max.unwrap_or(u64::MAX))?;
+        let TransferLimits { windows, frame_max } = limits;
+
+        // Only the first transfer of a delivery has its id and tag.
+        let mut id_to_send = None;
+        if let Part::First { tag } = part {
+            check_size(head.len() + tail.len(), self.size_max.unwrap_or(u64::MAX))?;
+            id_to_send = Some(delivery_id(tag));
             self.delivery_count = self.delivery_count.wrapping_add(1);
             self.credit = self.credit.saturating_sub(1);
         }
-        let room = frame_max as usize - frame::TRANSFER_OVERHEAD;
+
+        let payload_max = frame_max as usize - frame::TRANSFER_OVERHEAD;
         while windows.may_send() {
             windows.on_sent();
+            let id = id_to_send.take();
             let tag = id.map(u32::to_be_bytes);
             let transfer = Transfer {
                 handle: self.handle,
-                delivery_id: id.take(),
+                delivery_id: id,
                 delivery_tag: tag.as_ref().map(|tag| &tag[..]),
                 message_format: Some(0),
                 settled: Some(self.is_settled),
-                more: head.len() + rest.len() > room,
+                more: head.len() + tail.len() > payload_max,
                 ..Transfer::default()
             };
-            let first;
-            (first, head) = head.split_at(room.min(head.len()));
-            let second = rest.split_to(rest.len().min(room - first.len()));
-            frame::put_transfer(output, windows.channel, &transfer, first, second);
+
+            let head_part = &head[..head.len().min(payload_max)];
+            head = &head[head_part.len()..];
+            let tail_part = tail.split_to(tail.len().min(payload_max - head_part.len()));
+            frame::put_transfer(output, windows.channel, &transfer, head_part, tail_part);
             if !transfer.more {
                 return Ok(None);
             }
         }
-        Ok(Some(match part {
-            Part::First { .. } => {
-                Unsent::Rest([head, &rest].concat().into(), head.len() + rest.len())
-            }
-            Part::Later { kept } => Unsent::Rest(rest, kept),
-        }))
+
+        let remainder = match part {
+            // The copy frees the buffers that `head` and `tail` belong to.
+            Part::First { .. } => Unsent::Remainder {
+                bytes: [head, &tail].concat().into(),
+                buffer_len: head.len() + tail.len(),
+            },
+            Part::Later { buffer_len } => Unsent::Remainder {
+                bytes: tail,
+                buffer_len,
+            },
+        };
+        Ok(Some(remainder))
     }
 
     pub(super) fn describe(&self) -> LinkInfo {
@@ -317,33 +370,35 @@ impl OutgoingLink {
     }
 }
 
+/// The delivery id for a delivery tag of the session: the tag less one, cut to 32 bits.
 fn delivery_id(tag: u64) -> u32 {
     tag.wrapping_sub(1) as u32
 }
 
 impl Channel {
     /// Sends a message as far as the client's window allows. The rest waits.
-    pub(super) fn send(
+    pub(super) fn send_message(
         &mut self,
         client: &mut Client,
         handle: u32,
         message: Unsent,
     ) -> Result<(), Fault> {
-        if let Some(rest) = self.write(client, handle, message)? {
-            self.transfers.unsent.push_back((handle, rest));
+        if let Some(unsent) = self.write_message(client, handle, message)? {
+            self.transfers.unsent.push_back((handle, unsent));
         }
         Ok(())
     }
 
     /// Sends waiting messages until none is left or the window is closed again.
     pub(super) fn send_unsent(&mut self, client: &mut Client) -> Result<(), Fault> {
-        while self.windows.may_send()
-            && let Some((handle, message)) = self.transfers.unsent.pop_front()
-        {
+        while self.windows.may_send() {
+            let Some((handle, message)) = self.transfers.unsent.pop_front() else {
+                break;
+            };
             client.session.add_work(1);
             client.session.count_untaken(0, message.bytes());
-            if let Some(rest) = self.write(client, handle, message)? {
-                self.transfers.unsent.push_front((handle, rest));
+            if let Some(unsent) = self.write_message(client, handle, message)? {
+                self.transfers.unsent.push_front((handle, unsent));
             }
             self.update_link(client, handle, |link| link.unsent -= 1);
         }
@@ -353,8 +408,9 @@ impl Channel {
         Ok(())
     }
 
-    /// Returns what the window has no room for, and counts that as waiting.
-    fn write(
+    /// Writes a message to the link with this handle. Returns what the window has no room for, and
+    /// counts that as waiting. A message for a link that is detached is dropped.
+    fn write_message(
         &mut self,
         client: &mut Client,
         handle: u32,
@@ -366,71 +422,64 @@ impl Channel {
         };
         let session = &mut client.session;
         let head = &mut client.head;
-        let is_open = self.windows.may_send();
-        let frames = (&mut self.windows, client.frame_max);
-        let rest = match message {
+        let is_window_open = self.windows.may_send();
+        let limits = TransferLimits {
+            windows: &mut self.windows,
+            frame_max: client.frame_max,
+        };
+
+        let result = match message {
             // A slice would keep all the deliveries that have arrived with this one, and those are
             // not counted.
-            Unsent::Delivery(mut delivery) if !is_open => {
+            Unsent::Delivery(mut delivery) if !is_window_open => {
                 delivery.payload = Bytes::copy_from_slice(&delivery.payload);
                 Ok(Some(Unsent::Delivery(delivery)))
             }
-            _ if !is_open => Ok(Some(message)),
+            _ if !is_window_open => Ok(Some(message)),
             Unsent::Delivery(delivery) => {
-                link.taken += 1;
-                let written = session.deliver(
-                    self.id,
-                    Parcel::Delivery(delivery),
-                    |output, _, tag, content| {
-                        self.transfers.last_tag = tag;
-                        let rest = content.sections(head);
-                        link.write(output, frames, Part::First { tag }, head, rest)
-                    },
-                );
+                link.forwarded_count += 1;
+                let parcel = Parcel::Delivery(delivery);
+                let written = session.deliver(self.id, parcel, |output, _, tag, content| {
+                    self.transfers.last_tag = tag;
+                    let tail = content.sections(head);
+                    link.write_transfers(output, limits, Part::First { tag }, head, tail)
+                });
                 written.unwrap_or(Ok(None))
             }
             Unsent::Reply(accepted) => {
-                let written = session.deliver(
-                    self.id,
-                    Parcel::Reply(accepted),
-                    |output, _, tag, content| {
-                        let rest = content.sections(head);
-                        link.write(output, frames, Part::First { tag }, head, rest)
-                    },
-                );
+                let parcel = Parcel::Reply(accepted);
+                let written = session.deliver(self.id, parcel, |output, _, tag, content| {
+                    let tail = content.sections(head);
+                    link.write_transfers(output, limits, Part::First { tag }, head, tail)
+                });
                 written.unwrap_or(Ok(None))
             }
             Unsent::Answer(answer) => {
                 let tag = session.next_tag(self.id);
-                link.write(
-                    session.output_mut(),
-                    frames,
-                    Part::First { tag },
-                    &[],
-                    answer,
-                )
+                let part = Part::First { tag };
+                link.write_transfers(session.output_mut(), limits, part, &[], answer)
             }
-            Unsent::Rest(rest, kept) => link.write(
-                session.output_mut(),
-                frames,
-                Part::Later { kept },
-                &[],
-                rest,
-            ),
+            Unsent::Remainder { bytes, buffer_len } => {
+                let part = Part::Later { buffer_len };
+                link.write_transfers(session.output_mut(), limits, part, &[], bytes)
+            }
         };
-        match head.len() > SHARE_MIN {
-            true => drop(std::mem::take(head)),
-            false => head.clear(),
+
+        // The buffer is reused for the next message, unless it has grown large.
+        if head.len() > SHARE_MIN {
+            *head = BytesMut::new();
+        } else {
+            head.clear();
         }
-        if let Ok(Some(rest)) = &rest {
+        if let Ok(Some(unsent)) = &result {
             link.unsent += 1;
-            session.count_untaken(rest.bytes(), 0);
+            session.count_untaken(unsent.bytes(), 0);
         }
-        rest
+        result
     }
 
     /// Changes a consumer's link, and sends the flows that are then due.
-    pub(super) fn update(
+    pub(super) fn update_consumer_link(
         &mut self,
         client: &mut Client,
         consumer: u32,
@@ -441,6 +490,7 @@ impl Channel {
         }
     }
 
+    /// Changes the outgoing link with this handle, and sends the flows that are then due.
     fn update_link(
         &mut self,
         client: &mut Client,
@@ -449,7 +499,7 @@ impl Channel {
     ) {
         if let Some(Role::Outgoing(link)) = self.links.get_mut(&handle).map(|link| &mut link.role) {
             change(link);
-            link.advance(client, &self.windows);
+            link.process_flows(client, &self.windows);
         }
     }
 
@@ -471,35 +521,34 @@ impl Channel {
         client: &mut Client,
         accepted: Box<AcceptedReply>,
     ) -> Result<(), Fault> {
-        match self.find_with_credit(
-            |_, feed| matches!(feed, Feed::Replies(own) if own.token == accepted.reply.token),
-        ) {
-            Some(link) => self.send(client, link.handle, Unsent::Reply(accepted)),
-            None => Ok(()),
-        }
+        let is_addressee = |_name: &str, feed: &Feed| match feed {
+            Feed::Replies(registration) => registration.token == accepted.reply.token,
+            _ => false,
+        };
+        let Some(link) = self.find_with_credit(is_addressee) else {
+            return Ok(());
+        };
+        self.send_message(client, link.handle, Unsent::Reply(accepted))
     }
 
-    /// The handle of the link for the answer to a request on this link to the management node.
-    pub(super) fn pair_of(&self, client: &mut Client, handle: u32) -> Result<u32, Fault> {
-        let own = &self.links[&handle].name;
-        client
-            .session
-            .add_work(self.links.len() * own.len() / BYTES_PER_STEP);
+    /// Returns the handle of the link that carries the answer to a management request on the link
+    /// `handle`: the outgoing link with the same name. Fails if that cannot take an answer.
+    pub(super) fn find_reply_link(&self, client: &mut Client, handle: u32) -> Result<u32, Fault> {
+        let pair_name = &self.links[&handle].name;
+        let compared_bytes = self.links.len() * pair_name.len();
+        client.session.add_work(compared_bytes / BYTES_PER_STEP);
+
         if !self.windows.may_send() && client.session.is_untaken_full() {
-            return Err(Fault::new(
-                RESOURCE_LIMIT_EXCEEDED,
-                "too much waits for the client's incoming window",
-            ));
+            let text = "too much waits for the client's incoming window";
+            return Err(Fault::new(RESOURCE_LIMIT_EXCEEDED, text));
         }
-        let pair =
-            self.find_with_credit(|name, feed| matches!(feed, Feed::Management) && name == own);
-        let missing = || {
-            Fault::new(
-                PRECONDITION_FAILED,
-                format!("link pair '{own}' has no credit for an answer"),
-            )
+        let is_partner =
+            |name: &str, feed: &Feed| matches!(feed, Feed::Management) && name == pair_name;
+        let Some(link) = self.find_with_credit(is_partner) else {
+            let text = format!("link pair '{pair_name}' has no credit for an answer");
+            return Err(Fault::new(PRECONDITION_FAILED, text));
         };
-        pair.map(|link| link.handle).ok_or_else(missing)
+        Ok(link.handle)
     }
 
     /// Tells the client that deliveries were unsettled for too long, and have returned to their
@@ -515,65 +564,68 @@ impl Channel {
         }
     }
 
+    /// Settles a range of deliveries with the outcome that the client has given them.
     pub(super) fn on_disposition(
         &mut self,
         client: &mut Client,
         disposition: &Disposition<'_>,
     ) -> Result<(), Fault> {
-        let &Disposition {
-            is_receiver,
-            first,
-            last,
-            settled,
-            state,
-        } = disposition;
         // The broker settles the client's transfers itself.
-        let Some(state) = state
-            .or_else(|| settled.then_some(State::RELEASED))
-            .filter(|_| is_receiver)
-        else {
+        if !disposition.is_receiver {
             return Ok(());
-        };
-        let further = ahead(last.unwrap_or(first), first);
-        if further < 0 {
-            return Err(Fault::new(
-                INVALID_FIELD,
-                format!("a disposition's last is before its first ({first})"),
-            ));
         }
-        let last_tag = self.transfers.last_tag;
-        let tag =
-            |offset| last_tag.saturating_add_signed(ahead(first, delivery_id(last_tag)) + offset);
-        let tags = Tags::Range(tag(0), tag(further));
-        let mut settle = |outcome| client.session.settle(self.id, tags, outcome, None);
+        let state = match disposition.state {
+            Some(state) => state,
+            // This is the default outcome, which the attach has announced.
+            None if disposition.settled => State::RELEASED,
+            None => return Ok(()),
+        };
+
+        let tags = self.delivery_tags(disposition)?;
+        let session = &mut client.session;
         match state {
-            State::Accepted(_) => settle(Outcome::Ack)?,
-            State::Rejected(_) => settle(Outcome::Discard)?,
-            State::Released(_) => settle(Outcome::Release)?,
-            State::Modified(modified) => self.modify(&mut client.session, tags, &modified)?,
+            State::Accepted(_) => session.settle(self.id, tags, Outcome::Ack, None)?,
+            State::Rejected(_) => session.settle(self.id, tags, Outcome::Discard, None)?,
+            State::Released(_) => session.settle(self.id, tags, Outcome::Release, None)?,
+            State::Modified(modified) => self.settle_modified(session, tags, &modified)?,
             State::Unknown => {
-                return Err(Fault::new(
-                    INVALID_FIELD,
-                    "a disposition's state is not an outcome",
-                ));
+                let text = "a disposition's state is not an outcome";
+                return Err(Fault::new(INVALID_FIELD, text));
             }
         }
-        if !settled {
-            let is_receiver = false;
-            let settled = true;
-            client.send(
-                self.windows.channel,
-                &Disposition {
-                    is_receiver,
-                    settled,
-                    ..*disposition
-                },
-            );
+
+        // A client that has not settled yet waits for the broker to do so.
+        if !disposition.settled {
+            let answer = Disposition {
+                is_receiver: false,
+                settled: true,
+                ..*disposition
+            };
+            client.send(self.windows.channel, &answer);
         }
         Ok(())
     }
 
-    fn modify(
+    /// Converts a disposition's range of 32-bit delivery ids to the session's delivery tags.
+    fn delivery_tags(&self, disposition: &Disposition<'_>) -> Result<Tags, Fault> {
+        let first = disposition.first;
+        let span = serial_difference(disposition.last.unwrap_or(first), first);
+        if span < 0 {
+            let text = format!("a disposition's last is before its first ({first})");
+            return Err(Fault::new(INVALID_FIELD, text));
+        }
+
+        let latest_tag = self.transfers.last_tag;
+        let first_offset = serial_difference(first, delivery_id(latest_tag));
+        Ok(Tags::Range(
+            latest_tag.saturating_add_signed(first_offset),
+            latest_tag.saturating_add_signed(first_offset + span),
+        ))
+    }
+
+    /// Settles deliveries with the outcome `modified`, which can add annotations to their messages
+    /// and delay their redelivery.
+    fn settle_modified(
         &mut self,
         session: &mut Session,
         tags: Tags,
@@ -587,16 +639,21 @@ impl Channel {
                 format!("message annotation '{key}' does not start with 'x-'"),
             ));
         }
-        let annotations = map
-            .pairs()
-            .next()
-            .map(|_| Writer::collect(|out| out.put(map)));
+
+        let has_annotations = map.pairs().next().is_some();
+        let annotations = if has_annotations {
+            Writer::collect(|out| out.put(map))
+        } else {
+            BytesMut::new()
+        };
+        let delivery_time_ms = match map.get("x-opt-delivery-time") {
+            Some(Value::Timestamp(time_ms)) => time_ms.try_into().ok(),
+            Some(other) => other.as_integer().and_then(|ms| ms.try_into().ok()),
+            None => None,
+        };
         let modification = Modification {
-            annotations: annotations.as_deref().unwrap_or_default(),
-            delivery_time_ms: match map.get("x-opt-delivery-time") {
-                Some(Value::Timestamp(time_ms)) => time_ms.try_into().ok(),
-                other => other.and_then(|time_ms| time_ms.as_integer()?.try_into().ok()),
-            },
+            annotations: &annotations,
+            delivery_time_ms,
         };
         let outcome = Outcome::modified(modified.delivery_failed, modified.undeliverable_here);
         Ok(session.settle(self.id, tags, outcome, Some(modification))?)

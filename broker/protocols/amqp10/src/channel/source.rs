@@ -18,6 +18,7 @@ use crate::codec::performative::{
 };
 use crate::management;
 
+/// The outcomes with which a client can settle a delivery.
 const OUTCOMES: [&str; 4] = [
     Accepted::NAME,
     Rejected::NAME,
@@ -52,6 +53,7 @@ pub(super) fn open(
             format!("Outcomes not supported: {unknown}"),
         );
     }
+
     if wants_replies(attach) {
         let registration = session.consume_replies(channel);
         *address = Some(address::of_queue(&registration.token.name()));
@@ -61,64 +63,73 @@ pub(super) fn open(
     if address == Some(management::ADDRESS) {
         return Ok(Feed::Management);
     }
-    let Some(name) = queue
-        .map(Into::into)
-        .or_else(|| address.and_then(address::queue))
-    else {
+
+    let name = match queue {
+        Some(queue) => Some(queue.into()),
+        None => address.and_then(address::queue),
+    };
+    let Some(name) = name else {
         return bad_address(address);
     };
+    consume_queue(session, channel, attach, &name)
+}
+
+/// Starts a consumer on the queue `name`, with the properties and filters of the attach.
+fn consume_queue(
+    session: &mut Session,
+    channel: ChannelId,
+    attach: &Attach<'_>,
+    name: &str,
+) -> Result<Feed, Failure> {
     let kind = session
         .catalog()
-        .queue(session.vhost(), &name)
+        .queue(session.vhost(), name)
         .map_or(Kind::Classic, |queue| queue.kind);
-    let no_ack = attach.snd_settle_mode == Some(SETTLED);
     let mut consume = Consume {
-        no_ack,
+        no_ack: attach.snd_settle_mode == Some(SETTLED),
         has_link_credit: true,
         ..Consume::default()
     };
-    for (property, argument, applies) in [
-        ("rabbitmq:priority", "x-priority", kind != Kind::Stream),
-        (
-            "rabbitmq:consumer-timeout",
-            "x-consumer-timeout",
-            kind == Kind::Quorum,
-        ),
-    ] {
-        if let Some(value) = attach
-            .properties
-            .get(property)
-            .and_then(to_argument)
-            .filter(|_| applies)
-        {
-            consume.arguments.insert(argument, value);
-        }
+
+    let property = |key| attach.properties.get(key).and_then(to_argument);
+    if kind != Kind::Stream
+        && let Some(priority) = property("rabbitmq:priority")
+    {
+        consume.arguments.insert("x-priority", priority);
     }
-    let filter = match source.filter {
+    if kind == Kind::Quorum
+        && let Some(timeout) = property("rabbitmq:consumer-timeout")
+    {
+        consume.arguments.insert("x-consumer-timeout", timeout);
+    }
+
+    let filters_in_force = match attach.source.unwrap_or_default().filter {
         Value::Null => BytesMut::new(),
         wanted if kind == Kind::Stream => {
             Writer::collect(|out| out.map(|map| apply_filters(wanted, &mut consume, map)))
         }
+        // Only streams filter. The empty map tells the client so.
         _ => Writer::collect(|out| out.map(|_| {})),
     };
-    let consumer = session.consume(channel, &name, &attach.handle.to_string(), consume)?;
+
+    let consumer = session.consume(channel, name, &attach.handle.to_string(), consume)?;
     Ok(Feed::Queue {
         consumer,
-        name: (&*name).into(),
+        name: name.into(),
         kind,
-        filter: filter.freeze(),
+        filter: filters_in_force.freeze(),
     })
 }
 
-/// Adds a stream's filters to `consume`, and writes those that are in force. A client notices which
-/// are left out.
+/// Adds the `wanted` filters of a stream to `consume`, and writes those that are supported to the
+/// map `in_force`. The client gets that map, and so notices which are left out.
 fn apply_filters(wanted: Value<'_>, consume: &mut Consume, in_force: &mut Writer<'_>) {
     let mut expressions: Vec<Value<'_>> = Vec::new();
     for (key, value) in wanted.pairs() {
         let Value::Described(described) = value else {
             continue;
         };
-        let name = match described.descriptor().as_str() {
+        let argument_name = match described.descriptor().as_str() {
             Some("rabbitmq:stream-offset-spec") => Some("x-stream-offset"),
             Some("rabbitmq:stream-filter") => Some("x-stream-filter"),
             Some("rabbitmq:stream-match-unfiltered") => Some("x-stream-match-unfiltered"),
@@ -130,35 +141,49 @@ fn apply_filters(wanted: Value<'_>, consume: &mut Consume, in_force: &mut Writer
             [first] => !filter::is_sql(first) && !filter::is_sql(value),
             _ => false,
         };
-        match name.zip(to_argument(described.value())) {
-            Some((name, argument)) => consume.arguments.insert(name, argument),
-            None if has_room && filter::is_valid(value) => expressions.push(value),
-            None => continue,
+
+        if let Some(name) = argument_name
+            && let Some(argument) = to_argument(described.value())
+        {
+            consume.arguments.insert(name, argument);
+        } else if has_room && filter::is_valid(value) {
+            expressions.push(value);
+        } else {
+            continue;
         }
         in_force.put(key);
         in_force.put(value);
     }
-    consume.expressions =
-        Writer::collect(|out| expressions.iter().for_each(|value| out.put(*value))).freeze();
+
+    let encoded = Writer::collect(|out| {
+        for expression in &expressions {
+            out.put(*expression);
+        }
+    });
+    consume.expressions = encoded.freeze();
 }
 
+/// Converts an AMQP 1.0 value to a consumer argument. `None` if arguments have no such type.
 fn to_argument(value: Value<'_>) -> Option<types::Value> {
-    let text = |value: Value<'_>| {
-        Some(types::Value::LongStr(Bytes::copy_from_slice(
-            value.as_str()?.as_bytes(),
-        )))
-    };
-    Some(match value {
+    let argument = match value {
         Value::Bool(truth) => types::Value::Bool(truth),
-        Value::String(_) | Value::Symbol(_) => text(value)?,
+        Value::String(_) | Value::Symbol(_) => to_text_argument(value)?,
         Value::Timestamp(time_ms) => {
-            types::Value::Timestamp(u64::try_from(time_ms / 1_000).unwrap_or(0))
+            let time_s = u64::try_from(time_ms / 1_000).unwrap_or(0);
+            types::Value::Timestamp(time_s)
         }
         Value::List(items) | Value::Array(items) => {
-            types::Value::Array(items.iter().filter_map(text).collect())
+            types::Value::Array(items.iter().filter_map(to_text_argument).collect())
         }
         _ => types::Value::I64(value.as_integer()?.try_into().unwrap_or(i64::MAX)),
-    })
+    };
+    Some(argument)
+}
+
+/// Converts a string or a symbol to a consumer argument. `None` for any other value.
+fn to_text_argument(value: Value<'_>) -> Option<types::Value> {
+    let text = value.as_str()?;
+    Some(types::Value::LongStr(Bytes::copy_from_slice(text.as_bytes())))
 }
 
 /// Completes the answer to the attach of an outgoing link, and sends it.
@@ -176,11 +201,9 @@ pub(super) fn send_attach(
         ..reply
     };
     if let (Some(source), Feed::Queue { kind, filter, .. }) = (&mut reply.source, &link.feed) {
-        source.distribution_mode = Some(Symbol(if *kind == Kind::Stream {
-            "copy"
-        } else {
-            "move"
-        }));
+        // A stream keeps the messages that it delivers.
+        let mode = if *kind == Kind::Stream { "copy" } else { "move" };
+        source.distribution_mode = Some(Symbol(mode));
         source.filter = Value::from_trusted(filter);
         source.default_outcome = Some(State::RELEASED);
         if source.outcomes.is_null() {

@@ -6,38 +6,60 @@ use warren_model::types::short_str::cut_to;
 
 use super::performative::{Error, Symbol};
 
+/// Data could not be decoded.
 pub const DECODE_ERROR: &str = "amqp:decode-error";
+/// The peer's maximum frame size is too small.
 pub const FRAME_SIZE_TOO_SMALL: &str = "amqp:frame-size-too-small";
+/// The peer has sent a frame that is not allowed in the current state.
 pub const ILLEGAL_STATE: &str = "amqp:illegal-state";
+/// The broker has failed, or an operator has closed the connection.
 pub const INTERNAL_ERROR: &str = "amqp:internal-error";
+/// A field of a frame has an invalid value.
 pub const INVALID_FIELD: &str = "amqp:invalid-field";
+/// The peer has used a frame in a way that is not allowed, such as to open a foreign vhost.
 pub const NOT_ALLOWED: &str = "amqp:not-allowed";
+/// The queue or exchange does not exist.
 pub const NOT_FOUND: &str = "amqp:not-found";
+/// The peer has asked for a feature that the broker lacks.
 pub const NOT_IMPLEMENTED: &str = "amqp:not-implemented";
+/// A condition of the request does not hold.
 pub const PRECONDITION_FAILED: &str = "amqp:precondition-failed";
+/// The queue that a link uses was deleted.
 pub const RESOURCE_DELETED: &str = "amqp:resource-deleted";
+/// The peer has exceeded a limit.
 pub const RESOURCE_LIMIT_EXCEEDED: &str = "amqp:resource-limit-exceeded";
+/// Another client has exclusive use of the queue.
 pub const RESOURCE_LOCKED: &str = "amqp:resource-locked";
+/// The user lacks a permission.
 pub const UNAUTHORIZED_ACCESS: &str = "amqp:unauthorized-access";
+/// The bytes are not a valid frame, or the frame exceeds a negotiated limit.
 pub const FRAMING_ERROR: &str = "amqp:connection:framing-error";
+/// An attach has the handle of a link that exists.
 pub const HANDLE_IN_USE: &str = "amqp:session:handle-in-use";
+/// A frame has a handle that no attached link has.
 pub const UNATTACHED_HANDLE: &str = "amqp:session:unattached-handle";
+/// The peer has sent more transfers than the window allows.
 pub const WINDOW_VIOLATION: &str = "amqp:session:window-violation";
+/// A message is larger than the link allows.
 pub const MESSAGE_SIZE_EXCEEDED: &str = "amqp:link:message-size-exceeded";
+/// The peer has sent more messages than the link's credit allows.
 pub const TRANSFER_LIMIT_EXCEEDED: &str = "amqp:link:transfer-limit-exceeded";
 
-/// With a description of this length, an error fits into the smallest frame.
+/// The maximum length of a description in bytes, with which an error fits into the smallest frame.
 const TEXT_LEN_MAX: usize = 380;
 
 /// Why a delivery is rejected, or a link, session or connection ends.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{condition}: {text}")]
 pub struct Fault {
+    /// The error condition: one of this module's constants.
     pub condition: &'static str,
+    /// The description for the client.
     pub text: String,
 }
 
 impl Fault {
+    /// Creates a fault. A `text` that would not fit into the smallest frame is cut.
     pub fn new(condition: &'static str, text: impl AsRef<str>) -> Self {
         let text = cut_to(text.as_ref(), TEXT_LEN_MAX).to_owned();
         Self { condition, text }
@@ -60,7 +82,8 @@ impl From<value::Error> for Fault {
 }
 
 impl From<Refusal> for Fault {
-    fn from(Refusal { reason, text }: Refusal) -> Self {
+    fn from(refusal: Refusal) -> Self {
+        let Refusal { reason, text } = refusal;
         let condition = match reason {
             Reason::AccessRefused | Reason::Forbidden | Reason::Expired => UNAUTHORIZED_ACCESS,
             Reason::NotFound => NOT_FOUND,

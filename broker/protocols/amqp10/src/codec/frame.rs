@@ -8,25 +8,36 @@ use warren_proto::buffer::Append as _;
 use super::fault::{FRAMING_ERROR, Fault};
 use super::performative::{Composite, Performative, Transfer};
 
-/// The first bytes of a connection, and those after the login.
+/// The protocol header with which a connection begins, before the login.
 pub const SASL_HEADER: &[u8; 8] = b"AMQP\x03\x01\x00\x00";
+/// The protocol header that follows the login.
 pub const AMQP_HEADER: &[u8; 8] = b"AMQP\x00\x01\x00\x00";
-/// The types of frames.
+/// The type of all frames after the login.
 pub const AMQP: u8 = 0;
+/// The type of the frames of the login.
 pub const SASL: u8 = 1;
 /// A frame without a body.
-pub const HEARTBEAT: &[u8; HEAD_LEN] = &[0, 0, 0, 8, 2, AMQP, 0, 0];
+pub const HEARTBEAT: &[u8; HEAD_LEN] = &[0, 0, 0, 8, PLAIN_DATA_OFFSET, AMQP, 0, 0];
 /// The lowest limit for the size of frames that a peer may set.
 pub const SIZE_MIN: u32 = 512;
-/// What [`put_transfer`] writes before the payload is no longer than this, for a tag of up to 8
-/// bytes and no state.
+/// The most bytes that [`put_transfer`] writes before the payload, for a tag of up to 8 bytes and no
+/// state.
 pub const TRANSFER_OVERHEAD: usize = 56;
-const HEAD_LEN: usize = 8;
 
+const HEAD_LEN: usize = 8;
+/// A frame's data offset counts words of this many bytes.
+const WORD_LEN: usize = 4;
+/// The data offset of a frame without an extended header.
+const PLAIN_DATA_OFFSET: u8 = 2;
+/// The descriptor codes of SASL's performatives begin here.
+const FIRST_SASL_CODE: u8 = 0x40;
+
+/// A frame whose body is not decoded yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// [`AMQP`] or [`SASL`], unless the peer is wrong.
+    /// The frame's type: [`AMQP`] or [`SASL`], unless the peer is wrong.
     pub kind: u8,
+    /// The number of the channel, which identifies an AMQP 1.0 session.
     pub channel: u16,
     /// A slice of the read buffer; empty in a heartbeat.
     pub body: Bytes,
@@ -34,13 +45,16 @@ pub struct Frame {
 
 /// Takes one frame of at most `size_max` bytes off the front of `buffer`; `None` if it is
 /// incomplete.
+///
+/// # Errors
+/// Fails if the frame is too large, or its data offset lies outside of it.
 #[inline]
 pub fn decode(buffer: &mut BytesMut, size_max: u32) -> Result<Option<Frame>, Fault> {
     let Some(mut head) = buffer.get(..HEAD_LEN) else {
         return Ok(None);
     };
     let size = head.get_u32() as usize;
-    let offset = usize::from(head.get_u8()) * 4;
+    let offset = usize::from(head.get_u8()) * WORD_LEN;
     let kind = head.get_u8();
     let channel = head.get_u16();
     if size > size_max as usize {
@@ -69,7 +83,7 @@ pub fn is_request(input: &[u8]) -> bool {
         return false;
     };
     let size = head.get_u32() as usize;
-    let offset = usize::from(head.get_u8()) * 4;
+    let offset = usize::from(head.get_u8()) * WORD_LEN;
     let performative = input
         .get(offset..size)
         .and_then(|mut body| Performative::decode(&mut body).ok());
@@ -82,26 +96,27 @@ pub fn is_request(input: &[u8]) -> bool {
 /// Appends a frame with a performative.
 #[inline]
 pub fn put<'a>(out: &mut BytesMut, channel: u16, performative: &impl Composite<'a>) {
-    put_before(out, channel, performative, 0);
+    put_frame_start(out, channel, performative, 0);
 }
 
-/// Appends a frame whose payload is `head` and then `rest`. The caller sees to it that the frame is
-/// not too large.
+/// Appends a transfer frame whose payload is `head` and then `tail`. The caller sees to it that the
+/// frame is not too large.
 #[inline]
 pub fn put_transfer(
     out: &mut impl Sink,
     channel: u16,
     transfer: &Transfer<'_>,
     head: &[u8],
-    rest: Bytes,
+    tail: Bytes,
 ) {
-    put_before(out.buffer(), channel, transfer, head.len() + rest.len());
+    put_frame_start(out.buffer(), channel, transfer, head.len() + tail.len());
     out.buffer().put_slice(head);
-    out.share(rest);
+    out.share(tail);
 }
 
+/// Appends a frame's header and performative. The caller appends `payload_len` more bytes.
 #[inline]
-fn put_before<'a, P: Composite<'a>>(
+fn put_frame_start<'a, P: Composite<'a>>(
     out: &mut BytesMut,
     channel: u16,
     performative: &P,
@@ -109,8 +124,9 @@ fn put_before<'a, P: Composite<'a>>(
 ) {
     let start = out.len();
     let [high, low] = channel.to_be_bytes();
-    let kind = if P::CODE >= 0x40 { SASL } else { AMQP };
-    out.put_slice(&[0, 0, 0, 0, 2, kind, high, low]);
+    let kind = if P::CODE >= FIRST_SASL_CODE { SASL } else { AMQP };
+    // The size, in the first four bytes, is filled in below.
+    out.put_slice(&[0, 0, 0, 0, PLAIN_DATA_OFFSET, kind, high, low]);
     performative.write(&mut Writer::new(out));
     let size = (out.len() - start + payload_len) as u32;
     out[start..start + 4].copy_from_slice(&size.to_be_bytes());

@@ -86,13 +86,16 @@ impl Protocol for Connection {
             Event::Renewed(result) => self.on_renewed(result.map_err(Into::into)),
             Event::Decided => self.publish_undecided(),
             Event::Unblocked if self.client.capabilities.connection_blocked => {
-                self.client.reply(CONTROL_CHANNEL, &Method::ConnectionUnblocked {});
+                self.client
+                    .reply(CONTROL_CHANNEL, &Method::ConnectionUnblocked {});
             }
             Event::Silent => self.client.session.end(End::HangUp),
             Event::HeartbeatDue => frame::put_heartbeat(self.client.session.output_mut().buffer()),
             Event::Close(refusal) => self.close_with_fault(CONTROL_CHANNEL, refusal.into()),
             Event::Ended => self.drop_channels(),
-            Event::CloseAnswerDue => self.client.reply(CONTROL_CHANNEL, &Method::ConnectionCloseOk {}),
+            Event::CloseAnswerDue => self
+                .client
+                .reply(CONTROL_CHANNEL, &Method::ConnectionCloseOk {}),
             _ => {}
         }
     }
@@ -311,7 +314,10 @@ impl Connection {
     fn check_heartbeat(&mut self, frame: &Frame) {
         if frame.channel != CONTROL_CHANNEL {
             let text = "type 8, all octets = <<>>";
-            self.close_with_fault(CONTROL_CHANNEL, Fault::new(ReplyCode::UnexpectedFrame, text));
+            self.close_with_fault(
+                CONTROL_CHANNEL,
+                Fault::new(ReplyCode::UnexpectedFrame, text),
+            );
         } else if !frame.payload.is_empty() {
             let text = format!("type 8, {} octets: unknown_frame", frame.payload.len());
             self.close_with_fault(CONTROL_CHANNEL, Fault::new(ReplyCode::FrameError, text));
@@ -333,7 +339,8 @@ impl Connection {
         if is_part_of_publish {
             let reason = ShortStr::cut(self.client.session.block());
             if self.client.capabilities.connection_blocked {
-                self.client.reply(CONTROL_CHANNEL, &Method::ConnectionBlocked { reason });
+                self.client
+                    .reply(CONTROL_CHANNEL, &Method::ConnectionBlocked { reason });
             }
         }
     }

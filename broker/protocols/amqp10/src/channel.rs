@@ -128,9 +128,14 @@ enum Waiting {
 enum UndecidedStep {
     Attach,
     /// A publish on the link with this handle.
-    Publish { handle: u32, delivery: Delivery },
+    Publish {
+        handle: u32,
+        delivery: Delivery,
+    },
     /// A request to the management node on the link with this handle.
-    Request { handle: u32 },
+    Request {
+        handle: u32,
+    },
 }
 
 /// The state of one AMQP 1.0 session.

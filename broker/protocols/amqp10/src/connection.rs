@@ -48,7 +48,8 @@ enum Stage {
     Open,
     /// Any frames: the broker has sent its open.
     Frames,
-    /// The frames that channels still hold. The client has sent close, which is answered after them.
+    /// The frames that channels still hold. The client has sent close, which is answered after
+    /// them.
     Draining,
 }
 
@@ -413,7 +414,9 @@ impl Connection {
         session.tune(heartbeat_ms, idle_ms.into());
 
         let requested = open.hostname.and_then(|name| name.strip_prefix("vhost:"));
-        let vhost = requested.unwrap_or(&session.limits().default_vhost).to_owned();
+        let vhost = requested
+            .unwrap_or(&session.limits().default_vhost)
+            .to_owned();
         session.open(&vhost);
         Ok(())
     }
@@ -456,7 +459,10 @@ impl Connection {
         }
         let channel = Channel::begin(&mut self.client, number, begin)?;
         let replaced = self.channels.insert(number, Box::new(channel));
-        assert!(replaced.is_none(), "a channel only begins on an unused number");
+        assert!(
+            replaced.is_none(),
+            "a channel only begins on an unused number"
+        );
         Ok(())
     }
 

@@ -19,10 +19,14 @@ use warren_model::name::fnv;
 use warren_model::name::percent_decode;
 use warren_model::types::short_str::LEN_MAX;
 use warren_model::types::{self, Table};
+use warren_proto::NodeId;
 use warren_proto::queue::Delete;
 use warren_session::session::topology::{NewExchange, NewQueue, TEMPORARY_PREFIX};
 use warren_session::session::{Answer, Need, Reason, Refusal, Request, Session};
 
+use crate::channel::Progress;
+
+/// The address of the management node.
 pub(crate) const ADDRESS: &str = "/management";
 
 /// An amqp-value section with null.
@@ -31,274 +35,306 @@ const NULL_BODY: &[u8] = b"\x00\x53\x77\x40";
 /// A request that has not been answered yet.
 #[derive(Default)]
 pub(crate) struct Call {
-    /// Its encoded message-id.
+    /// The request's encoded message-id, which becomes the answer's correlation-id.
     id: BytesMut,
-    asked: Asked,
+    operation: Operation,
 }
 
-/// The requests whose answer depends on more than the session's result.
+/// What a request has asked for, as far as its answer depends on more than the session's result.
 #[derive(Default)]
-enum Asked {
+enum Operation {
     #[default]
     Other,
-    Queue(String),
-    NewQueue,
-    Exchange(String),
+    /// To describe the queue with this name.
+    GetQueue(String),
+    /// To declare a queue that did not exist before.
+    CreateQueue,
+    /// To declare the exchange with this name.
+    DeclareExchange(String),
+    /// To purge the queue with this name.
     Purge(String),
-    Bind,
-    Bindings(Vec<Arc<Binding>>),
+    /// To add or remove a binding.
+    ChangeBinding,
+    /// To list bindings. These were found.
+    ListBindings(Vec<Arc<Binding>>),
+    /// An HTTP method that the path does not have.
     UnknownMethod,
 }
 
-fn bad(text: impl Into<String>) -> Refusal {
+/// The refusal that is answered with the status 400.
+fn bad_request(text: impl Into<String>) -> Refusal {
     Refusal::new(Reason::PreconditionFailed, text)
 }
 
 impl Call {
-    /// Returns whether the channel has to wait for the session's answer.
+    /// Decodes the request in `message`, and starts it. [`Call::answer`] builds the answer, also
+    /// for a request that is refused here.
     pub(crate) fn start(
         &mut self,
         session: &mut Session,
         channel: ChannelId,
         message: &[u8],
-    ) -> Result<bool, Refusal> {
-        let malformed = |error| bad(format!("failed to parse request: {error}"));
+    ) -> Result<Progress, Refusal> {
+        let malformed = |error| bad_request(format!("failed to parse request: {error}"));
         // RabbitMQ's Python client puts a null body before the properties.
         let reordered = message
             .strip_prefix(NULL_BODY)
             .map(|head| [head, NULL_BODY].concat());
-        let sections =
-            Sections::read(reordered.as_deref().unwrap_or(message)).map_err(malformed)?;
+        let message = reordered.as_deref().unwrap_or(message);
+        let sections = Sections::read(message).map_err(malformed)?;
         sections.property(Property::MessageId).encode(&mut self.id);
+
         let body = sections.body.all(VALUE).next().unwrap_or_default();
-        session.add_work(body.check().map_err(malformed)?);
-        let [method, to] = [Property::Subject, Property::To]
-            .map(|name| sections.property(name).as_str().unwrap_or_default());
-        let (path, query) = to.split_once('?').unwrap_or((to, ""));
-        let segments: Vec<&str> = path
-            .strip_prefix('/')
-            .unwrap_or(path)
-            .splitn(4, '/')
-            .collect();
-        let (name, binding, arguments);
-        let request = match (method, &segments[..]) {
-            // The query may be meant as a condition.
+        let steps = body.check().map_err(malformed)?;
+        session.add_work(steps);
+
+        let method = sections.property(Property::Subject).as_str();
+        let target = sections.property(Property::To).as_str();
+        self.dispatch(
+            session,
+            channel,
+            method.unwrap_or_default(),
+            target.unwrap_or_default(),
+            body,
+        )
+    }
+
+    /// Starts the operation that the HTTP `method` and `target`, a path with a query, ask for.
+    fn dispatch(
+        &mut self,
+        session: &mut Session,
+        channel: ChannelId,
+        method: &str,
+        target: &str,
+        body: Value<'_>,
+    ) -> Result<Progress, Refusal> {
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let relative_path = path.strip_prefix('/').unwrap_or(path);
+        let segments: Vec<&str> = relative_path.splitn(4, '/').collect();
+
+        match (method, &segments[..]) {
+            // The query may be meant as a condition, so it must not be ignored.
             ("DELETE", ["queues" | "exchanges", ..]) if !query.is_empty() => {
-                return Err(bad(format!(
-                    "DELETE takes no parameters, but has '{query}'"
-                )));
+                let text = format!("DELETE takes no parameters, but has '{query}'");
+                return Err(bad_request(text));
             }
             ("GET", ["queues", encoded]) => {
-                name = decode(encoded)?;
-                self.asked = Asked::Queue(name.clone());
-                Request::ObserveQueue(&name)
+                let name = decode_name(encoded)?;
+                self.operation = Operation::GetQueue(name.clone());
+                session.request(channel, Request::ObserveQueue(&name));
             }
             ("PUT", ["queues", encoded]) => {
-                name = decode(encoded)?;
-                let fields = Fields::of(
-                    body,
-                    "queue property",
-                    &["durable", "exclusive", "auto_delete"],
-                    &[],
-                )?;
-                if one_line(&name)?.is_empty() {
-                    return Err(bad("declare queue with empty name not allowed"));
-                }
-                check_prefix(&name, Resource::queue(session.vhost(), &name))?;
-                if session.catalog().queue(session.vhost(), &name).is_none() {
-                    self.asked = Asked::NewQueue;
-                }
-                arguments = fields.arguments();
-                let [durable, exclusive, auto_delete] =
-                    fields.flags(["durable", "exclusive", "auto_delete"]);
-                let new = NewQueue {
-                    name: &name,
-                    durable,
-                    exclusive,
-                    auto_delete,
-                    arguments: &arguments,
-                };
-                Request::DeclareQueue {
-                    new,
-                    is_counted: true,
-                }
+                self.declare_queue(session, channel, &decode_name(encoded)?, body)?;
             }
             ("DELETE", ["queues", encoded]) => {
-                name = decode(encoded)?;
-                Request::DeleteQueue(one_line(&name)?, Delete::default())
+                let name = decode_name(encoded)?;
+                check_no_line_breaks(&name)?;
+                session.request(channel, Request::DeleteQueue(&name, Delete::default()));
             }
             ("DELETE", ["queues", encoded, "messages"]) => {
-                name = decode(encoded)?;
-                self.asked = Asked::Purge(name.clone());
-                Request::Purge(&name)
+                let name = decode_name(encoded)?;
+                self.operation = Operation::Purge(name.clone());
+                session.request(channel, Request::Purge(&name));
             }
             ("PUT", ["exchanges", encoded]) => {
-                name = decode(encoded)?;
-                let fields = Fields::of(
-                    body,
-                    "exchange property",
-                    &["durable", "auto_delete", "internal"],
-                    &["type"],
-                )?;
-                self.asked = Asked::Exchange(name.clone());
-                arguments = fields.arguments();
-                let [durable, auto_delete, internal] =
-                    fields.flags(["durable", "auto_delete", "internal"]);
-                let name = one_line(&name)?;
-                let kind = fields.text("type").unwrap_or("direct");
-                let arguments = &arguments;
-                Request::DeclareExchange(NewExchange {
-                    name,
-                    kind,
-                    durable,
-                    auto_delete,
-                    internal,
-                    arguments,
-                })
+                self.declare_exchange(session, channel, &decode_name(encoded)?, body)?;
             }
             ("DELETE", ["exchanges", encoded]) => {
-                name = decode(encoded)?;
+                let name = decode_name(encoded)?;
                 check_prefix(&name, Resource::exchange(session.vhost(), &name))?;
-                Request::DeleteExchange {
-                    name: one_line(&name)?,
+                check_no_line_breaks(&name)?;
+                let request = Request::DeleteExchange {
+                    name: &name,
                     if_unused: false,
-                }
-            }
-            ("POST", ["bindings"]) => {
-                let keys = [
-                    "source",
-                    "destination_queue",
-                    "destination_exchange",
-                    "binding_key",
-                ];
-                let fields = Fields::of(body, "binding field", &[], &keys)?;
-                let (source, destination, key) = ends(keys.map(|key| fields.text(key)))?;
-                self.asked = Asked::Bind;
-                arguments = fields.arguments();
-                Request::Bind {
-                    source,
-                    destination,
-                    key,
-                    arguments: &arguments,
-                    is_bound: true,
-                }
-            }
-            ("GET", ["bindings"]) => {
-                self.asked =
-                    Asked::Bindings(find_bindings(session, &query.replace('+', " "), '&')?);
-                return Ok(false);
-            }
-            ("DELETE", ["bindings", which]) => {
-                self.asked = Asked::Bind;
-                let wanted = parameter(which, ';', "args").unwrap_or_default();
-                let mut all = find_bindings(session, which, ';')?
-                    .into_iter()
-                    .map(|it| (it.arguments.unpack(), it));
-                let Some(found) = all.find(|(arguments, _)| digest(arguments) == wanted) else {
-                    return Ok(false);
                 };
-                (arguments, binding) = found;
-                let source = &*binding.source;
-                let destination = binding.destination.clone();
-                let key = &*binding.routing_key;
-                Request::Bind {
-                    source,
-                    destination,
-                    key,
-                    arguments: &arguments,
-                    is_bound: false,
-                }
+                session.request(channel, request);
+            }
+            ("POST", ["bindings"]) => self.bind(session, channel, body)?,
+            ("GET", ["bindings"]) => {
+                let bindings = find_bindings(session, &query.replace('+', " "), '&')?;
+                self.operation = Operation::ListBindings(bindings);
+                return Ok(Progress::Done);
+            }
+            ("DELETE", ["bindings", parameters]) => {
+                return self.unbind(session, channel, parameters);
             }
             ("PUT", ["auth", "tokens"]) => {
-                // As in RabbitMQ, the request succeeds, and a bad token then closes the connection.
-                let token = if let Value::Binary(token) = body {
-                    token
-                } else {
-                    body.as_str().unwrap_or_default().as_bytes()
+                let token = match body {
+                    Value::Binary(token) => token,
+                    _ => body.as_str().unwrap_or_default().as_bytes(),
                 };
-                session.renew(token, false);
-                return Ok(false);
+                // As in RabbitMQ, the request succeeds, and a bad token then closes the connection.
+                let checks_password = false;
+                session.renew(token, checks_password);
+                return Ok(Progress::Done);
             }
             (
                 _,
                 ["queues" | "exchanges" | "bindings", _] | ["queues", _, "messages"] | ["bindings"],
             ) => {
-                self.asked = Asked::UnknownMethod;
-                return Err(bad(format!("method '{method}' not allowed for '{path}'")));
+                self.operation = Operation::UnknownMethod;
+                let text = format!("method '{method}' not allowed for '{path}'");
+                return Err(bad_request(text));
             }
             _ => {
-                return Err(Refusal::new(
-                    Reason::NotFound,
-                    format!("unknown path '{path}'"),
-                ));
+                let text = format!("unknown path '{path}'");
+                return Err(Refusal::new(Reason::NotFound, text));
             }
-        };
-        session.request(channel, request);
-        Ok(true)
+        }
+        Ok(Progress::AwaitsAnswer)
     }
 
-    /// The message that answers the request. A missing permission is not answered, but ends the
-    /// AMQP 1.0 session.
+    /// Asks the session to declare the queue `name` with the settings in `body`.
+    fn declare_queue(
+        &mut self,
+        session: &mut Session,
+        channel: ChannelId,
+        name: &str,
+        body: Value<'_>,
+    ) -> Result<(), Refusal> {
+        let flags = ["durable", "exclusive", "auto_delete"];
+        let fields = Fields::parse(body, "queue property", &flags, &[])?;
+        check_no_line_breaks(name)?;
+        if name.is_empty() {
+            return Err(bad_request("declare queue with empty name not allowed"));
+        }
+        check_prefix(name, Resource::queue(session.vhost(), name))?;
+        if session.catalog().queue(session.vhost(), name).is_none() {
+            self.operation = Operation::CreateQueue;
+        }
+
+        let arguments = fields.arguments();
+        let request = Request::DeclareQueue {
+            new: NewQueue {
+                name,
+                durable: fields.flag("durable").unwrap_or(true),
+                exclusive: fields.flag("exclusive").unwrap_or(false),
+                auto_delete: fields.flag("auto_delete").unwrap_or(false),
+                arguments: &arguments,
+            },
+            is_counted: true,
+        };
+        session.request(channel, request);
+        Ok(())
+    }
+
+    /// Asks the session to declare the exchange `name` with the settings in `body`.
+    fn declare_exchange(
+        &mut self,
+        session: &mut Session,
+        channel: ChannelId,
+        name: &str,
+        body: Value<'_>,
+    ) -> Result<(), Refusal> {
+        let flags = ["durable", "auto_delete", "internal"];
+        let fields = Fields::parse(body, "exchange property", &flags, &["type"])?;
+        self.operation = Operation::DeclareExchange(name.to_owned());
+        check_no_line_breaks(name)?;
+
+        let arguments = fields.arguments();
+        let request = Request::DeclareExchange(NewExchange {
+            name,
+            kind: fields.text("type").unwrap_or("direct"),
+            durable: fields.flag("durable").unwrap_or(true),
+            auto_delete: fields.flag("auto_delete").unwrap_or(false),
+            internal: fields.flag("internal").unwrap_or(false),
+            arguments: &arguments,
+        });
+        session.request(channel, request);
+        Ok(())
+    }
+
+    /// Asks the session to add the binding that `body` describes.
+    fn bind(
+        &mut self,
+        session: &mut Session,
+        channel: ChannelId,
+        body: Value<'_>,
+    ) -> Result<(), Refusal> {
+        let texts = [
+            "source",
+            "destination_queue",
+            "destination_exchange",
+            "binding_key",
+        ];
+        let fields = Fields::parse(body, "binding field", &[], &texts)?;
+        let route = Route::new(
+            fields.text("source"),
+            fields.text("destination_queue"),
+            fields.text("destination_exchange"),
+            fields.text("binding_key"),
+        )?;
+        self.operation = Operation::ChangeBinding;
+
+        let arguments = fields.arguments();
+        let request = Request::Bind {
+            source: route.source,
+            destination: route.destination,
+            key: route.key,
+            arguments: &arguments,
+            is_bound: true,
+        };
+        session.request(channel, request);
+        Ok(())
+    }
+
+    /// Asks the session to remove the binding that the `parameters` of its location identify. If
+    /// there is no such binding, the request is done.
+    fn unbind(
+        &mut self,
+        session: &mut Session,
+        channel: ChannelId,
+        parameters: &str,
+    ) -> Result<Progress, Refusal> {
+        self.operation = Operation::ChangeBinding;
+        let wanted_digest = parameter(parameters, ';', "args").unwrap_or_default();
+
+        for binding in find_bindings(session, parameters, ';')? {
+            let arguments = binding.arguments.unpack();
+            if digest(&arguments) == wanted_digest {
+                let request = Request::Bind {
+                    source: &binding.source,
+                    destination: binding.destination.clone(),
+                    key: &binding.routing_key,
+                    arguments: &arguments,
+                    is_bound: false,
+                };
+                session.request(channel, request);
+                return Ok(Progress::AwaitsAnswer);
+            }
+        }
+        Ok(Progress::Done)
+    }
+
+    /// Builds the message that answers the request. A missing permission is not answered, but
+    /// returned as an error, which ends the AMQP 1.0 session.
     pub(crate) fn answer(
         self,
         session: &mut Session,
         result: Result<Answer, Refusal>,
     ) -> Result<Bytes, Refusal> {
         let mut body = BytesMut::new();
-        let out = &mut Writer::new(&mut body);
-        let status = match (result, &self.asked) {
-            (Err(refusal), _) => {
-                let (status, text) = self.refused(session.vhost(), refusal)?;
-                out.put(&*text);
+        let mut body_writer = Writer::new(&mut body);
+        let status = match result {
+            Ok(answer) => self.put_success(&mut body_writer, session, answer),
+            Err(refusal) => {
+                let Some(status) = self.refusal_status(&refusal) else {
+                    return Err(refusal);
+                };
+                body_writer.put(&*self.refusal_text(session.vhost(), refusal));
                 status
             }
-            (
-                Ok(Answer::Queue {
-                    name,
-                    ready,
-                    consumers,
-                    leader,
-                }),
-                asked,
-            ) => {
-                out.map(|map| {
-                    map.string_key("message_count").put(ready);
-                    map.string_key("consumer_count")
-                        .put(u32::try_from(consumers).unwrap_or(u32::MAX));
-                    put_queue(map, session, &name, leader);
-                });
-                if matches!(asked, Asked::NewQueue) {
-                    "201"
-                } else {
-                    "200"
-                }
-            }
-            (Ok(Answer::Purged(count) | Answer::Deleted(count)), _) => {
-                out.map(|map| map.string_key("message_count").put(count));
-                "200"
-            }
-            (Ok(_), Asked::Bindings(bindings)) => {
-                out.list(|list| {
-                    bindings
-                        .iter()
-                        .for_each(|binding| list.map(|map| put_binding(map, binding)))
-                });
-                "200"
-            }
-            (Ok(_), _) => "204",
         };
-        let none = Value::Null;
-        let properties = [
-            none,
-            none,
-            none,
-            status.into(),
-            none,
-            Value::from_trusted(&self.id),
-        ];
+
         let message = Writer::collect(|out| {
-            out.described(PROPERTIES)
-                .list(|list| properties.into_iter().for_each(|field| list.put(field)));
+            out.described(PROPERTIES).list(|list| {
+                list.put(Value::Null); // message-id
+                list.put(Value::Null); // user-id
+                list.put(Value::Null); // to
+                list.put(status); // subject
+                list.put(Value::Null); // reply-to
+                list.put(Value::from_trusted(&self.id)); // correlation-id
+            });
             out.described(APPLICATION_PROPERTIES)
                 .map(|map| map.string_key("http:response").put("1.1"));
             out.described(VALUE).put(Value::from_trusted(&body));
@@ -306,31 +342,58 @@ impl Call {
         Ok(message.freeze())
     }
 
-    fn refused(&self, vhost: &str, refusal: Refusal) -> Result<(&'static str, String), Refusal> {
-        let queue = |name| Resource::queue(vhost, name);
-        let status = match (refusal.reason, &self.asked) {
-            (Reason::AccessRefused | Reason::Expired | Reason::Undecided, _) => {
-                return Err(refusal);
+    /// Writes the body that answers a successful request, and returns the HTTP status.
+    fn put_success(
+        &self,
+        out: &mut Writer<'_>,
+        session: &mut Session,
+        answer: Answer,
+    ) -> &'static str {
+        match (answer, &self.operation) {
+            (
+                Answer::Queue {
+                    name,
+                    ready,
+                    consumers,
+                    leader,
+                },
+                operation,
+            ) => {
+                let consumers = u32::try_from(consumers).unwrap_or(u32::MAX);
+                out.map(|map| {
+                    map.string_key("message_count").put(ready);
+                    map.string_key("consumer_count").put(consumers);
+                    put_queue(map, session, &name, leader);
+                });
+                if matches!(operation, Operation::CreateQueue) {
+                    "201"
+                } else {
+                    "200"
+                }
             }
-            (Reason::NotFound, Asked::Queue(name)) => {
-                return Ok(("404", format!("{} not found", queue(name))));
+            (Answer::Purged(count) | Answer::Deleted(count), _) => {
+                out.map(|map| map.string_key("message_count").put(count));
+                "200"
             }
-            (Reason::NotSupported, Asked::Purge(name)) => {
-                return Ok(("400", format!("purge not supported by {}", queue(name))));
+            (_, Operation::ListBindings(bindings)) => {
+                out.list(|list| {
+                    for binding in bindings {
+                        list.map(|map| put_binding(map, binding));
+                    }
+                });
+                "200"
             }
-            // The built-in exchanges may be declared again, so the prefix alone is no reason to
-            // refuse.
-            (Reason::Forbidden, Asked::Exchange(name)) => {
-                return Ok((
-                    "403",
-                    check_prefix(name, Resource::exchange(vhost, name))
-                        .err()
-                        .unwrap_or(refusal)
-                        .text,
-                ));
-            }
-            (_, Asked::UnknownMethod) => "405",
-            (Reason::NotFound, Asked::Bind)
+            _ => "204",
+        }
+    }
+
+    /// The HTTP status for a refused request. `None` if the refusal ends the AMQP 1.0 session
+    /// instead.
+    fn refusal_status(&self, refusal: &Refusal) -> Option<&'static str> {
+        let status = match (refusal.reason, &self.operation) {
+            (Reason::AccessRefused | Reason::Expired | Reason::Undecided, _) => return None,
+            (_, Operation::UnknownMethod) => "405",
+            (Reason::NotFound, Operation::ChangeBinding)
             | (Reason::Locked | Reason::PreconditionFailed | Reason::NotSupported, _) => "400",
             (
                 Reason::Forbidden
@@ -346,57 +409,83 @@ impl Call {
                 "503"
             }
         };
-        Ok((status, refusal.text))
+        Some(status)
+    }
+
+    /// The explanation for a refused request. Some operations word it differently from the session.
+    fn refusal_text(&self, vhost: &str, refusal: Refusal) -> String {
+        match (refusal.reason, &self.operation) {
+            (Reason::NotFound, Operation::GetQueue(name)) => {
+                format!("{} not found", Resource::queue(vhost, name))
+            }
+            (Reason::NotSupported, Operation::Purge(name)) => {
+                format!("purge not supported by {}", Resource::queue(vhost, name))
+            }
+            // The built-in exchanges may be declared again, so the prefix is only checked once the
+            // session has refused.
+            (Reason::Forbidden, Operation::DeclareExchange(name)) => {
+                match check_prefix(name, Resource::exchange(vhost, name)) {
+                    Err(reserved_prefix) => reserved_prefix.text,
+                    Ok(()) => refusal.text,
+                }
+            }
+            _ => refusal.text,
+        }
     }
 }
 
 /// The map in a request's body.
-struct Fields<'a>(Value<'a>);
+struct Fields<'a> {
+    map: Value<'a>,
+}
 
 impl<'a> Fields<'a> {
-    /// Refuses all but these flags and short texts, and `arguments`.
-    fn of(body: Value<'a>, what: &str, flags: &[&str], texts: &[&str]) -> Result<Self, Refusal> {
+    /// Checks that `body` is a map with no other keys than the boolean `flags`, the short `texts`,
+    /// and `arguments`. An error calls a wrong key a `field_noun`.
+    fn parse(
+        body: Value<'a>,
+        field_noun: &str,
+        flags: &[&str],
+        texts: &[&str],
+    ) -> Result<Self, Refusal> {
         if !matches!(body, Value::Map(_)) {
-            return Err(bad("the request's body is not a map"));
+            return Err(bad_request("the request's body is not a map"));
         }
         for (key, value) in body.pairs() {
             match (key.as_str().unwrap_or_default(), value) {
                 ("arguments", Value::Map(_) | Value::Null) => {}
                 (key, Value::Bool(_)) if flags.contains(&key) => {}
                 (key, Value::String(text)) if texts.contains(&key) && text.len() <= LEN_MAX => {}
-                (key, _) => return Err(bad(format!("bad {what} '{key}'"))),
+                (key, _) => return Err(bad_request(format!("bad {field_noun} '{key}'"))),
             }
         }
-        Ok(Self(body))
+        Ok(Self { map: body })
     }
 
-    /// Of the flags that are not given, only `durable` is set.
-    fn flags(&self, keys: [&str; 3]) -> [bool; 3] {
-        keys.map(|key| {
-            self.0
-                .get(key)
-                .map_or(key == "durable", |value| value == Value::Bool(true))
-        })
+    fn flag(&self, key: &str) -> Option<bool> {
+        Some(self.map.get(key)? == Value::Bool(true))
     }
 
     fn text(&self, key: &str) -> Option<&'a str> {
-        self.0.get(key)?.as_str()
+        self.map.get(key)?.as_str()
     }
 
     fn arguments(&self) -> Table {
-        convert::to_table(self.0.get("arguments").unwrap_or_default())
+        convert::to_table(self.map.get("arguments").unwrap_or_default())
     }
 }
 
-fn decode(segment: &str) -> Result<String, Refusal> {
-    let name = percent_decode(segment).filter(|name| name.len() <= LEN_MAX);
-    name.ok_or_else(|| {
-        bad(format!(
+/// Percent-decodes the name in a path segment or a parameter.
+fn decode_name(segment: &str) -> Result<String, Refusal> {
+    match percent_decode(segment) {
+        Some(name) if name.len() <= LEN_MAX => Ok(name),
+        _ => Err(bad_request(format!(
             "'{segment}' is not a percent-encoded name of up to {LEN_MAX} bytes"
-        ))
-    })
+        ))),
+    }
 }
 
+/// Refuses a queue or exchange whose name has the reserved prefix `amq.`.
 fn check_prefix(name: &str, resource: Resource) -> Result<(), Refusal> {
     if name.starts_with("amq.") {
         let text = format!("{resource} starts with reserved prefix 'amq.'");
@@ -405,52 +494,53 @@ fn check_prefix(name: &str, resource: Resource) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn one_line(name: &str) -> Result<&str, Refusal> {
-    match name.contains(['\r', '\n']) {
-        true => Err(bad(format!(
+fn check_no_line_breaks(name: &str) -> Result<(), Refusal> {
+    if name.contains(['\r', '\n']) {
+        return Err(bad_request(format!(
             "Bad name '{name}': line feed and carriage return characters not allowed"
-        ))),
-        false => Ok(name),
+        )));
     }
+    Ok(())
 }
 
-/// Writes a queue's settings and nodes. A name for direct replies is described as an exclusive
-/// queue.
-fn put_queue(map: &mut Writer<'_>, session: &mut Session, name: &str, known_leader: Option<u64>) {
+/// Writes a queue's settings and nodes. `known_leader` takes precedence over the leader in the
+/// metadata. A name for direct replies is described as an exclusive queue on this node.
+fn put_queue(
+    map: &mut Writer<'_>,
+    session: &mut Session,
+    name: &str,
+    known_leader: Option<NodeId>,
+) {
     let catalog = session.catalog();
     let queue = catalog.queue(session.vhost(), name);
-    let node = |id: &u64| Some(&*catalog.node(*id)?.name);
+
+    let node_name = |id: &NodeId| Some(&*catalog.node(*id)?.name);
     let (leader, replicas): (_, Vec<&str>) = match queue.map(|queue| &queue.placement) {
         Some(Placement::Replicated {
             leader, replicas, ..
-        }) => (
-            node(&known_leader.unwrap_or(*leader)),
-            replicas.iter().filter_map(node).collect(),
-        ),
-        Some(Placement::Transient { home }) => {
-            (node(&home.node), node(&home.node).into_iter().collect())
+        }) => {
+            let leader = node_name(&known_leader.unwrap_or(*leader));
+            (leader, replicas.iter().filter_map(node_name).collect())
         }
-        None => (
-            Some(&*session.limits().node_name),
-            vec![&session.limits().node_name],
-        ),
+        Some(Placement::Transient { home }) => {
+            let home = node_name(&home.node);
+            (home, home.into_iter().collect())
+        }
+        None => {
+            let this_node = &*session.limits().node_name;
+            (Some(this_node), vec![this_node])
+        }
     };
-    let (kind, [durable, auto_delete, exclusive], mut arguments) = match &queue {
-        Some(queue) => (
-            queue.kind,
-            [
-                queue.declared_durable,
-                queue.auto_delete,
-                queue.exclusive_owner.is_some(),
-            ],
-            queue.arguments.unpack(),
-        ),
-        None => (Kind::Classic, [false, true, true], Table::new()),
-    };
+
+    let kind = queue.map_or(Kind::Classic, |queue| queue.kind);
+    let durable = queue.is_some_and(|queue| queue.declared_durable);
+    let auto_delete = queue.is_none_or(|queue| queue.auto_delete);
+    let exclusive = queue.is_none_or(|queue| queue.exclusive_owner.is_some());
+    let mut arguments = queue.map_or_else(Table::new, |queue| queue.arguments.unpack());
     // RabbitMQ adds the type to a client's declaration, but the queue of a dynamic terminus has no
     // arguments.
-    if queue.is_some() && !name.starts_with(TEMPORARY_PREFIX) && !arguments.contains("x-queue-type")
-    {
+    let is_declared_by_client = queue.is_some() && !name.starts_with(TEMPORARY_PREFIX);
+    if is_declared_by_client && !arguments.contains("x-queue-type") {
         arguments.insert("x-queue-type", types::Value::LongStr(kind.name().into()));
     }
     map.string_key("name").put(name);
@@ -464,51 +554,79 @@ fn put_queue(map: &mut Writer<'_>, session: &mut Session, name: &str, known_lead
     map.string_key("replicas").strings(replicas);
 }
 
-/// A binding's source, destination and key, from its source, destination queue, destination
-/// exchange and key.
-fn ends(names: [Option<&str>; 4]) -> Result<(&str, Destination, &str), Refusal> {
-    match names {
-        [Some(source), Some(queue), _, Some(key)] => {
-            Ok((source, Destination::Queue(queue.into()), key))
-        }
-        [Some(source), _, Some(exchange), Some(key)] => {
-            Ok((source, Destination::Exchange(exchange.into()), key))
-        }
-        _ => Err(bad("a binding needs a source, a destination and a key")),
+/// What identifies a binding, apart from its arguments.
+struct Route<'a> {
+    source: &'a str,
+    destination: Destination,
+    key: &'a str,
+}
+
+impl<'a> Route<'a> {
+    /// Builds a route from a request's fields, and refuses if one is missing. A destination queue
+    /// takes precedence over a destination exchange.
+    fn new(
+        source: Option<&'a str>,
+        destination_queue: Option<&str>,
+        destination_exchange: Option<&str>,
+        key: Option<&'a str>,
+    ) -> Result<Self, Refusal> {
+        let incomplete = || bad_request("a binding needs a source, a destination and a key");
+        let destination = match (destination_queue, destination_exchange) {
+            (Some(queue), _) => Destination::Queue(queue.into()),
+            (None, Some(exchange)) => Destination::Exchange(exchange.into()),
+            (None, None) => return Err(incomplete()),
+        };
+        Ok(Self {
+            source: source.ok_or_else(incomplete)?,
+            destination,
+            key: key.ok_or_else(incomplete)?,
+        })
     }
 }
 
+/// The value of `name` in `parameters`, which are `name=value` pairs with `separator` between them.
 fn parameter<'a>(parameters: &'a str, separator: char, name: &str) -> Option<&'a str> {
     let mut pairs = parameters.split(separator);
     pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
 }
 
-/// The bindings that differ only in their arguments. Needs the permissions to add one.
+/// Finds the bindings with the source, destination and key in `parameters`. They differ only in
+/// their arguments. The user needs the permissions to add such a binding.
 fn find_bindings(
     session: &mut Session,
     parameters: &str,
     separator: char,
 ) -> Result<Vec<Arc<Binding>>, Refusal> {
-    let read = |name| {
+    let decode_parameter = |name| {
         parameter(parameters, separator, name)
-            .map(decode)
+            .map(decode_name)
             .transpose()
     };
-    let names = [read("src")?, read("dstq")?, read("dste")?, read("key")?];
-    let (source, destination, key) = ends(names.each_ref().map(Option::as_deref))?;
-    check_exchange_name(source)?;
-    session.check(Need::Binding(source, &destination, key))?;
+    let source = decode_parameter("src")?;
+    let queue = decode_parameter("dstq")?;
+    let exchange = decode_parameter("dste")?;
+    let key = decode_parameter("key")?;
+    let route = Route::new(
+        source.as_deref(),
+        queue.as_deref(),
+        exchange.as_deref(),
+        key.as_deref(),
+    )?;
+    check_exchange_name(route.source)?;
+    session.check(Need::Binding(route.source, &route.destination, route.key))?;
+
     let catalog = session.catalog();
+    let mut found = Vec::new();
     let mut steps = 0;
-    let all = catalog
-        .bindings_to(session.vhost(), &destination)
-        .inspect(|_| steps += 1);
-    let found: Vec<_> = all
-        .filter(|it| *it.source == *source && *it.routing_key == *key)
-        .cloned()
-        .collect();
+    for binding in catalog.bindings_to(session.vhost(), &route.destination) {
+        steps += 1;
+        if *binding.source == *route.source && *binding.routing_key == *route.key {
+            found.push(Arc::clone(binding));
+        }
+    }
     session.add_work(steps);
-    // They are all decoded in one step, and go into one answer.
+
+    // The bindings are all decoded in one step and go into one answer, so their size is limited.
     let bytes: usize = found
         .iter()
         .map(|binding| parameters.len() + binding.arguments.encoded_len())
@@ -525,7 +643,7 @@ fn find_bindings(
     Ok(found)
 }
 
-/// Stands for a binding's arguments in its location; empty if there are none.
+/// The hash that stands for a binding's arguments in its location; empty if there are none.
 fn digest(arguments: &Table) -> String {
     if arguments.is_empty() {
         return String::new();
@@ -533,26 +651,28 @@ fn digest(arguments: &Table) -> String {
     format!("{:x}", fnv(&arguments.to_bytes()))
 }
 
+/// Writes a binding's fields, and its location: the path with which a client can delete it.
 fn put_binding(map: &mut Writer<'_>, binding: &Binding) {
+    let source = &*binding.source;
+    let destination = binding.destination.name();
+    let key = &*binding.routing_key;
     let kind = binding.destination.kind();
     let arguments = binding.arguments.unpack();
-    let names = [
-        &*binding.source,
-        binding.destination.name(),
-        &*binding.routing_key,
-    ];
-    for (key, name) in ["source", &format!("destination_{kind}"), "binding_key"]
-        .into_iter()
-        .zip(names)
-    {
-        map.string_key(key).put(name);
-    }
+
+    map.string_key("source").put(source);
+    map.string_key(&format!("destination_{kind}"))
+        .put(destination);
+    map.string_key("binding_key").put(key);
     convert::put_table(map.string_key("arguments"), &arguments);
-    let [source, destination, key] = names.map(address::encode);
-    let digest = digest(&arguments);
+
+    // `dstq` names a queue, and `dste` an exchange.
+    let kind_initial = &kind[..1];
     let location = format!(
-        "/bindings/src={source};dst{}={destination};key={key};args={digest}",
-        &kind[..1]
+        "/bindings/src={};dst{kind_initial}={};key={};args={}",
+        address::encode(source),
+        address::encode(destination),
+        address::encode(key),
+        digest(&arguments),
     );
     map.string_key("location").put(&*location);
 }

@@ -175,7 +175,9 @@ pub fn without_secrets(text: &str) -> String {
     // other's sign, and then nothing is shown.
     let host_start = after_scheme.rfind('@').map_or(0, |at| at + 1);
     let query_start = after_scheme.find('?').unwrap_or(after_scheme.len());
-    let location = after_scheme.get(host_start..query_start).unwrap_or_default();
+    let location = after_scheme
+        .get(host_start..query_start)
+        .unwrap_or_default();
     format!("{scheme}{location}")
 }
 

@@ -23,7 +23,6 @@ impl Capabilities {
             return Self::default();
         };
         let has = |name| matches!(capabilities.get(name), Some(Value::Bool(true)));
-        };
         Self {
             consumer_cancel_notify: has("consumer_cancel_notify"),
             authentication_failure_close: has("authentication_failure_close"),

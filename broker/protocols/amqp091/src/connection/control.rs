@@ -62,7 +62,8 @@ impl Connection {
         match (session.phase(), method) {
             (Phase::Closing, Method::ConnectionCloseOk {}) => session.end(End::AfterOutput),
             (Phase::Closing, Method::ConnectionClose { .. }) => {
-                self.client.reply(CONTROL_CHANNEL, &Method::ConnectionCloseOk {});
+                self.client
+                    .reply(CONTROL_CHANNEL, &Method::ConnectionCloseOk {});
             }
             (Phase::Closing, _) => {}
             (
@@ -152,7 +153,9 @@ impl Connection {
     /// Answers connection.open.
     pub(super) fn on_opened(&mut self, result: Result<(), Refusal>) {
         match result {
-            Ok(()) => self.client.reply(CONTROL_CHANNEL, &Method::ConnectionOpenOk {}),
+            Ok(()) => self
+                .client
+                .reply(CONTROL_CHANNEL, &Method::ConnectionOpenOk {}),
             Err(refusal) => self.close_with_fault(CONTROL_CHANNEL, Fault::from(refusal).of(OPEN)),
         }
     }
@@ -174,8 +177,12 @@ impl Connection {
     /// Answers connection.update-secret.
     pub(super) fn on_renewed(&mut self, result: Result<(), Refusal>) {
         match result {
-            Ok(()) => self.client.reply(CONTROL_CHANNEL, &Method::ConnectionUpdateSecretOk {}),
-            Err(refusal) => self.close_with_fault(CONTROL_CHANNEL, Fault::from(refusal).of(UPDATE_SECRET)),
+            Ok(()) => self
+                .client
+                .reply(CONTROL_CHANNEL, &Method::ConnectionUpdateSecretOk {}),
+            Err(refusal) => {
+                self.close_with_fault(CONTROL_CHANNEL, Fault::from(refusal).of(UPDATE_SECRET))
+            }
         }
     }
 
@@ -186,7 +193,8 @@ impl Connection {
         if number == CONTROL_CHANNEL || fault.code.is_hard() {
             if self.client.session.phase().is_told_of_faults() {
                 tracing::warn!(%peer, channel = number, %fault, "connection closed");
-                self.client.reply(CONTROL_CHANNEL, &fault.connection_close());
+                self.client
+                    .reply(CONTROL_CHANNEL, &fault.connection_close());
             } else if self.client.session.phase() == Phase::Starting {
                 tracing::warn!(%peer, %fault, "a handshake was refused");
             }

@@ -113,6 +113,10 @@ impl Connection {
     /// Whether a request still counts towards the limit: it is recent, and its channel waits.
     fn is_in_flight(&self, request: &StartedRequest) -> bool {
         let is_recent = self.client.session.now_ms() < request.started_ms + COUNTED_MS;
-        is_recent && self.channels.get(&request.channel).is_some_and(Channel::is_waiting)
+        is_recent
+            && self
+                .channels
+                .get(&request.channel)
+                .is_some_and(Channel::is_waiting)
     }
 }

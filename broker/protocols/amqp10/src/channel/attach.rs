@@ -15,7 +15,8 @@ use super::address_v1::AddressV1;
 use super::incoming::{IncomingLink, PublishTarget};
 use super::outgoing::{Feed, OutgoingLink};
 use super::{
-    Channel, Client, Failure, Progress, REQUEST_STEPS, UndecidedStep, Waiting, queue_deleted, source,
+    Channel, Client, Failure, Progress, REQUEST_STEPS, UndecidedStep, Waiting, queue_deleted,
+    source,
 };
 use crate::codec::fault::{FRAMING_ERROR, HANDLE_IN_USE, INVALID_FIELD, NOT_IMPLEMENTED};
 use crate::codec::performative::{

@@ -150,8 +150,8 @@ pub(super) struct Transfers {
     /// Messages that wait for the client's window, with their links' handles. They count as output
     /// that the client has not read.
     unsent: VecDeque<(u32, Unsent)>,
-    /// The session's delivery tag of the last message from a queue. The client's 32-bit delivery ids
-    /// are expanded to the tags near it.
+    /// The session's delivery tag of the last message from a queue. The client's 32-bit delivery
+    /// ids are expanded to the tags near it.
     last_tag: u64,
 }
 

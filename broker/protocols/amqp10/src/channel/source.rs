@@ -183,7 +183,9 @@ fn to_argument(value: Value<'_>) -> Option<types::Value> {
 /// Converts a string or a symbol to a consumer argument. `None` for any other value.
 fn to_text_argument(value: Value<'_>) -> Option<types::Value> {
     let text = value.as_str()?;
-    Some(types::Value::LongStr(Bytes::copy_from_slice(text.as_bytes())))
+    Some(types::Value::LongStr(Bytes::copy_from_slice(
+        text.as_bytes(),
+    )))
 }
 
 /// Completes the answer to the attach of an outgoing link, and sends it.
@@ -202,7 +204,11 @@ pub(super) fn send_attach(
     };
     if let (Some(source), Feed::Queue { kind, filter, .. }) = (&mut reply.source, &link.feed) {
         // A stream keeps the messages that it delivers.
-        let mode = if *kind == Kind::Stream { "copy" } else { "move" };
+        let mode = if *kind == Kind::Stream {
+            "copy"
+        } else {
+            "move"
+        };
         source.distribution_mode = Some(Symbol(mode));
         source.filter = Value::from_trusted(filter);
         source.default_outcome = Some(State::RELEASED);

@@ -20,8 +20,8 @@ pub const SASL: u8 = 1;
 pub const HEARTBEAT: &[u8; HEAD_LEN] = &[0, 0, 0, 8, PLAIN_DATA_OFFSET, AMQP, 0, 0];
 /// The lowest limit for the size of frames that a peer may set.
 pub const SIZE_MIN: u32 = 512;
-/// The most bytes that [`put_transfer`] writes before the payload, for a tag of up to 8 bytes and no
-/// state.
+/// The most bytes that [`put_transfer`] writes before the payload, for a tag of up to 8 bytes and
+/// no state.
 pub const TRANSFER_OVERHEAD: usize = 56;
 
 const HEAD_LEN: usize = 8;
@@ -124,7 +124,11 @@ fn put_frame_start<'a, P: Composite<'a>>(
 ) {
     let start = out.len();
     let [high, low] = channel.to_be_bytes();
-    let kind = if P::CODE >= FIRST_SASL_CODE { SASL } else { AMQP };
+    let kind = if P::CODE >= FIRST_SASL_CODE {
+        SASL
+    } else {
+        AMQP
+    };
     // The size, in the first four bytes, is filled in below.
     out.put_slice(&[0, 0, 0, 0, PLAIN_DATA_OFFSET, kind, high, low]);
     performative.write(&mut Writer::new(out));

@@ -2,8 +2,8 @@
 //! the session, and its answers back.
 //!
 //! ```text
-//!  frames --> [assembly] --> method --> a request to the session: later frames are held until its answer
-//!                 '--> message --> routed and sent to its queues, with a sequence number if confirms are on
+//!  frames --> [assembly] --> method --> a request to the session; later frames wait for its answer
+//!                 '--> message --> its queues, with a sequence number if confirms are on
 //! ```
 //!
 //! It sees neither the socket nor other channels. A method that fails returns a [`Fault`];

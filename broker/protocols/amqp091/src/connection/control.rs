@@ -181,7 +181,7 @@ impl Connection {
                 .client
                 .reply(CONTROL_CHANNEL, &Method::ConnectionUpdateSecretOk {}),
             Err(refusal) => {
-                self.close_with_fault(CONTROL_CHANNEL, Fault::from(refusal).of(UPDATE_SECRET))
+                self.close_with_fault(CONTROL_CHANNEL, Fault::from(refusal).of(UPDATE_SECRET));
             }
         }
     }

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::codec::fault::{FRAMING_ERROR, HANDLE_IN_USE, INVALID_FIELD, NOT_IMPLEMENTED};
 use crate::codec::performative::{
-    AnyTarget, Attach, DeleteOnClose, Detach, Error, Field as _, SETTLED, Target,
+    AnyTarget, Attach, DeleteOnClose, Detach, Error, Field as _, SETTLED,
 };
 use crate::codec::{Fault, Performative};
 use crate::management;

@@ -310,8 +310,8 @@ choices! {
     /// What a frame's body begins with.
     #[allow(clippy::large_enum_variant, reason = "it only lives on the stack")]
     Performative {
-        Transfer<'a>, Disposition<'a>, Flow<'a>, Attach<'a>, Detach<'a>, Begin, End<'a>, Open<'a>, Close<'a>,
-        SaslMechanisms<'a>, SaslInit<'a>, SaslOutcome
+        Transfer<'a>, Disposition<'a>, Flow<'a>, Attach<'a>, Detach<'a>, Begin, End<'a>, Open<'a>,
+        Close<'a>, SaslMechanisms<'a>, SaslInit<'a>, SaslOutcome
     }
     /// The state of a delivery.
     State { Accepted, Rejected<'a>, Released, Modified<'a> }

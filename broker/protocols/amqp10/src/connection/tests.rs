@@ -110,9 +110,9 @@ impl Peer {
     fn publish(&mut self, id: u32, to: &str) {
         let message = Writer::collect(|out| {
             out.described(PROPERTIES).list(|list| {
-                [Value::Null, Value::Null, to.into()]
-                    .into_iter()
-                    .for_each(|it| list.put(it))
+                for field in [Value::Null, Value::Null, to.into()] {
+                    list.put(field);
+                }
             });
             out.described(VALUE).put("body");
         });
@@ -146,9 +146,9 @@ impl Peer {
         let mut output = BytesMut::new();
         let mut heard = Vec::new();
         self.core.session().output().chunks(&mut slices);
-        slices
-            .iter()
-            .for_each(|slice| output.extend_from_slice(slice));
+        for slice in &slices {
+            output.extend_from_slice(slice);
+        }
         self.core.session_mut().on_written(output.len());
         while !output.is_empty() {
             output.advance(if output.starts_with(b"AMQP") { 8 } else { 0 });
@@ -158,10 +158,10 @@ impl Peer {
             match Performative::decode(&mut &frame.body[..]).expect("valid") {
                 Performative::Attach(_) => heard.push("attach".to_owned()),
                 Performative::Disposition(disposition) => {
-                    heard.push(format!("settled {}", disposition.first))
+                    heard.push(format!("settled {}", disposition.first));
                 }
                 Performative::End(end) => {
-                    heard.extend(end.error.map(|error| error.condition.0.to_owned()))
+                    heard.extend(end.error.map(|error| error.condition.0.to_owned()));
                 }
                 _ => {}
             }

@@ -176,13 +176,17 @@ macro_rules! methods {
 
         /// For each method its name and a strategy for instances of it.
         #[cfg(test)]
-        pub(crate) fn strategies() -> Vec<(&'static str, proptest::strategy::BoxedStrategy<Method>)> {
+        pub(crate) fn strategies()
+            -> Vec<(&'static str, proptest::strategy::BoxedStrategy<Method>)>
+        {
             use super::tests::generate::Generate;
             use proptest::strategy::{Just, Strategy};
             vec![$((
                 $text,
                 #[allow(unused_variables, reason = "methods without fields bind nothing")]
-                (Just(()), $(<$type>::strategy()),*).prop_map(|((), $($field),*)| Method::$name { $($field),* }).boxed(),
+                (Just(()), $(<$type>::strategy()),*)
+                    .prop_map(|((), $($field),*)| Method::$name { $($field),* })
+                    .boxed(),
             )),*]
         }
     };

@@ -368,7 +368,7 @@ impl Broker {
                     for client in &mut self.clients {
                         client.core.begin(self.now_ms);
                         client.core.act(|session| {
-                            session.on_event(SessionEvent::QueueGone { group: queue.group })
+                            session.on_event(SessionEvent::QueueGone { group: queue.group });
                         });
                     }
                 }
@@ -551,7 +551,7 @@ impl Broker {
                     session.on_event(SessionEvent::Leader {
                         group: *group,
                         leader: Leader::Unknown,
-                    })
+                    });
                 });
             }
         }
@@ -594,7 +594,7 @@ impl Broker {
     fn perform(&mut self, at: usize, effect: Effect) {
         match effect {
             Effect::Submit(channel, change) if self.holds_changes => {
-                self.held.push((at, channel, *change))
+                self.held.push((at, channel, *change));
             }
             Effect::Submit(channel, change) => self.submit(at, channel, *change),
             Effect::PutInForce(_) => unreachable!("all routes of a default view are in force"),
@@ -607,7 +607,7 @@ impl Broker {
                 }
             }
             Effect::CountConnections(channel) => {
-                self.complete(at, Completion::CountConnections(channel, self.other_nodes))
+                self.complete(at, Completion::CountConnections(channel, self.other_nodes));
             }
             Effect::LogIn(_) => self.complete(at, Completion::LogIn(self.login())),
             Effect::Renew(..) => self.complete(at, Completion::Renew(self.login())),
@@ -720,7 +720,7 @@ impl Broker {
                     channel,
                     queue,
                     exists,
-                })
+                });
             });
         }
         self.run();

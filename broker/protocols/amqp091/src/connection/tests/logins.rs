@@ -377,7 +377,7 @@ fn a_namesake_shares_nothing_with_the_local_user() {
         (client.core.describe().realm, client.core.session().phase())
     });
     assert_eq!(
-        Vec::from_iter(after),
+        after.collect::<Vec<_>>(),
         [
             (BackendKind::Internal, Phase::Closing),
             (BackendKind::OAuth2, Phase::Running)

@@ -11,7 +11,8 @@ use warren_model::output::Sink;
 mod decode;
 mod encode;
 
-/// The size of the largest packet that a fixed header can announce.
+/// The size of the largest packet that a fixed header can announce: five bytes of header, and the
+/// highest Remaining Length.
 pub const PACKET_LEN_MAX: usize = 5 + 0x0fff_ffff;
 
 /// The protocol level of CONNECT.
@@ -64,6 +65,7 @@ impl Code {
     pub const ADMINISTRATIVE_ACTION: Self = Self(0x98);
     pub const CONNECT_TIME_EXCEEDED: Self = Self(0xa0);
 
+    /// Whether the code reports a failure, as all from 0x80 on do.
     pub fn is_error(self) -> bool {
         self.0 >= 0x80
     }
@@ -87,6 +89,8 @@ impl Fault {
     }
 }
 
+/// An MQTT control packet. A `u16` in a variant is the packet id. The properties of
+/// acknowledgements are checked and dropped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Packet {
     Connect(Box<Connect>),
@@ -96,7 +100,6 @@ pub enum Packet {
         properties: Properties,
     },
     Publish(Publish),
-    /// These four have a packet id. Their properties are checked and dropped.
     PubAck(u16, Code),
     PubRec(u16, Code),
     PubRel(u16, Code),
@@ -115,6 +118,7 @@ pub enum Packet {
     Auth,
 }
 
+/// The contents of a CONNECT packet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Connect {
     pub version: Version,
@@ -125,12 +129,13 @@ pub struct Connect {
     /// Request Problem Information and Request Response Information are checked and dropped.
     pub properties: Properties,
     pub client_id: String,
-    /// Its `id` is 0.
+    /// The will, as a PUBLISH whose packet id is 0.
     pub will: Option<Publish>,
     pub user: Option<String>,
     pub password: Option<Bytes>,
 }
 
+/// The contents of a PUBLISH packet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Publish {
     /// Empty only with a topic alias.
@@ -156,8 +161,29 @@ impl Publish {
     }
 }
 
-/// See [`Connect::is_bridge`].
+/// The bit of CONNECT's protocol level by which a bridge of mosquitto identifies itself.
 const BRIDGE_FLAG: u8 = 0x80;
+
+/// The Connect Flags (MQTT 5, section 3.1.2.3).
+mod connect_flag {
+    pub(super) const RESERVED: u8 = 0x01;
+    pub(super) const CLEAN_START: u8 = 0x02;
+    pub(super) const WILL: u8 = 0x04;
+    pub(super) const WILL_QOS: u8 = 0x18;
+    pub(super) const WILL_QOS_SHIFT: u32 = 3;
+    pub(super) const WILL_RETAIN: u8 = 0x20;
+    pub(super) const PASSWORD: u8 = 0x40;
+    pub(super) const USER_NAME: u8 = 0x80;
+}
+
+/// The low four bits of a packet's first byte, with the meanings that they have in PUBLISH.
+mod header_flag {
+    pub(super) const ALL: u8 = 0x0f;
+    pub(super) const RETAIN: u8 = 0x01;
+    pub(super) const QOS: u8 = 0x06;
+    pub(super) const QOS_SHIFT: u32 = 1;
+    pub(super) const DUP: u8 = 0x08;
+}
 
 /// The options of a subscription, as the byte in SUBSCRIBE.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -170,27 +196,58 @@ pub struct Options {
 }
 
 impl Options {
-    /// `None` if the byte is invalid in version 5.
+    /// The Retain Handling with which a subscription gets the retained messages.
+    pub const SEND_RETAINED_ALWAYS: u8 = 0;
+    /// The Retain Handling with which a subscription gets them unless it replaces another one.
+    pub const SEND_RETAINED_IF_NEW: u8 = 1;
+    /// The Retain Handling with which a subscription gets no retained messages.
+    pub const SEND_RETAINED_NEVER: u8 = 2;
+
+    const QOS_MASK: u8 = 0b11;
+    const NO_LOCAL_BIT: u8 = 1 << 2;
+    const RETAIN_AS_PUBLISHED_BIT: u8 = 1 << 3;
+    const RETAIN_HANDLING_SHIFT: u32 = 4;
+
+    /// Reads the Subscription Options (MQTT 5, section 3.8.3.1); `None` if the byte is invalid in
+    /// version 5.
     pub fn from_byte(byte: u8) -> Option<Self> {
-        let qos = Qos::from_level(byte & 3)?;
-        let retain_handling = byte >> 4;
-        (retain_handling <= 2).then_some(Self {
+        let qos = Qos::from_level(byte & Self::QOS_MASK)?;
+        let retain_handling = byte >> Self::RETAIN_HANDLING_SHIFT;
+        if retain_handling > Self::SEND_RETAINED_NEVER {
+            return None;
+        }
+        Some(Self {
             qos,
-            no_local: byte & 4 != 0,
-            retain_as_published: byte & 8 != 0,
+            no_local: byte & Self::NO_LOCAL_BIT != 0,
+            retain_as_published: byte & Self::RETAIN_AS_PUBLISHED_BIT != 0,
             retain_handling,
         })
     }
 
+    /// The byte that has these options in SUBSCRIBE.
     pub fn to_byte(self) -> u8 {
-        self.qos as u8
-            | u8::from(self.no_local) << 2
-            | u8::from(self.retain_as_published) << 3
-            | self.retain_handling << 4
+        let mut byte = self.qos as u8 | (self.retain_handling << Self::RETAIN_HANDLING_SHIFT);
+        if self.no_local {
+            byte |= Self::NO_LOCAL_BIT;
+        }
+        if self.retain_as_published {
+            byte |= Self::RETAIN_AS_PUBLISHED_BIT;
+        }
+        byte
+    }
+
+    /// Whether a subscription with these options gets the retained messages. `is_new` is false if
+    /// it replaces one with the same filter.
+    pub fn wants_retained(self, is_new: bool) -> bool {
+        match self.retain_handling {
+            Self::SEND_RETAINED_ALWAYS => true,
+            Self::SEND_RETAINED_IF_NEW => is_new,
+            _ => false,
+        }
     }
 }
 
-/// The packet type of PUBLISH, and so on: the high four bits of a packet's first byte.
+/// The packet types: the high four bits of a packet's first byte.
 pub mod kind {
     pub const CONNECT: u8 = 1;
     pub const CONNACK: u8 = 2;
@@ -251,7 +308,7 @@ const RETURN_CODES: [Code; 6] = [
 /// The flags that the fixed header of this packet type must have, unless it is PUBLISH.
 fn fixed_flags(kind: u8) -> u8 {
     if matches!(kind, kind::PUBREL | kind::SUBSCRIBE | kind::UNSUBSCRIBE) {
-        2
+        0b0010
     } else {
         0
     }
@@ -260,18 +317,19 @@ fn fixed_flags(kind: u8) -> u8 {
 /// The size of the whole packet with which `input` begins; `None` until its fixed header is
 /// complete. Fails as early as the fixed header shows that the packet is malformed.
 pub fn peek_len(input: &[u8]) -> Result<Option<usize>, Fault> {
-    Ok(decode::fixed_header(input)?.map(|(header_len, body_len)| header_len + body_len))
+    let header = decode::fixed_header(input)?;
+    Ok(header.map(|header| header.packet_len()))
 }
 
 /// The version that a complete CONNECT names, even if the rest is malformed; `None` if it names no
 /// known one.
 pub fn peek_version(packet: &[u8]) -> Option<Version> {
-    let (header_len, _) = decode::fixed_header(packet).ok()??;
-    decode::version(packet.get(header_len..)?)
+    let header = decode::fixed_header(packet).ok()??;
+    decode::version(packet.get(header.len..)?)
 }
 
-/// The name and the filter of `$share/NAME/FILTER`; `None` for a filter that is not shared. It must
-/// be valid.
+/// Splits the valid filter `$share/NAME/FILTER` into its name and its filter; `None` for a filter
+/// that is not shared.
 pub fn split_shared(filter: &str) -> Option<(&str, &str)> {
     filter.strip_prefix("$share/")?.split_once('/')
 }
@@ -282,12 +340,14 @@ impl Packet {
     /// including those for topics, filters and shared subscriptions. Reserves no memory for what
     /// has not arrived.
     pub fn decode(input: &mut BytesMut, version: Version) -> Result<Option<Self>, Fault> {
-        match decode::fixed_header(input)? {
-            Some((header_len, body_len)) if input.len() >= header_len + body_len => {
-                decode::packet(input.split_to(header_len + body_len), header_len, version).map(Some)
-            }
-            _ => Ok(None),
+        let Some(header) = decode::fixed_header(input)? else {
+            return Ok(None);
+        };
+        if input.len() < header.packet_len() {
+            return Ok(None);
         }
+        let packet = input.split_to(header.packet_len());
+        decode::packet(packet, header.len, version).map(Some)
     }
 
     /// The size of the whole packet.

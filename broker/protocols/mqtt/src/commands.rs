@@ -1,27 +1,56 @@
-//! MQTT's connections, sessions and retained messages.
+//! The command-line commands for MQTT's connections, sessions and retained messages.
 
 use clap::value_parser;
 use warren_admin_api::listed::{self, names};
 use warren_ctl::command::{Command, command};
 use warren_ctl::output;
 
-/// Beside [`listed::CONNECTIONS`].
-const MQTT_CONNECTIONS: &str = "client_id conn_name connection_state clean_sess session_expiry_interval will_msg \
-    exchange prefetch messages_unconfirmed messages_unacknowledged user_property ssl_login_name";
+/// The columns that MQTT connections have in addition to [`listed::CONNECTIONS`].
+const MQTT_CONNECTIONS: &[&str] = &[
+    "client_id",
+    "conn_name",
+    "connection_state",
+    "clean_sess",
+    "session_expiry_interval",
+    "will_msg",
+    "exchange",
+    "prefetch",
+    "messages_unconfirmed",
+    "messages_unacknowledged",
+    "user_property",
+    "ssl_login_name",
+];
 
-const MQTT_SESSIONS: &str = "client_id connected node connection disconnected_at expiry_s expires_at has_will \
-    subscription_count subscriptions messages_ready messages_unacknowledged message_bytes_ready max_length \
-    max_length_bytes messages_dropped";
+/// The columns of `list_mqtt_sessions`.
+const MQTT_SESSIONS: &[&str] = &[
+    "client_id",
+    "connected",
+    "node",
+    "connection",
+    "disconnected_at",
+    "expiry_s",
+    "expires_at",
+    "has_will",
+    "subscription_count",
+    "subscriptions",
+    "messages_ready",
+    "messages_unacknowledged",
+    "message_bytes_ready",
+    "max_length",
+    "max_length_bytes",
+    "messages_dropped",
+];
 
-const RETAINED_MESSAGES: &str = "topic routing_key bytes expires_at";
+/// The columns of `list_retained_messages`.
+const RETAINED_MESSAGES: &[&str] = &["topic", "routing_key", "bytes", "expires_at"];
 
+/// The commands that MQTT adds to the command-line tool.
 pub(super) fn commands() -> Vec<Command> {
     let connections = |name, about| {
         let all = || {
-            [MQTT_CONNECTIONS, listed::CONNECTIONS]
-                .into_iter()
-                .flat_map(names)
-                .collect()
+            let mut columns = to_strings(MQTT_CONNECTIONS);
+            columns.extend(names(listed::CONNECTIONS));
+            columns
         };
         command(name, about)
             .columns("client_id conn_name", all)
@@ -43,7 +72,9 @@ pub(super) fn commands() -> Vec<Command> {
                 "list_mqtt_sessions",
                 "MQTT sessions [default columns: client_id connected subscriptions]",
             )
-            .columns("client_id connected subscriptions", || names(MQTT_SESSIONS))
+            .columns("client_id connected subscriptions", || {
+                to_strings(MQTT_SESSIONS)
+            })
             .arg("--prefix=PREFIX", "Only client ids that begin with this"),
         ),
         command(
@@ -56,7 +87,7 @@ pub(super) fn commands() -> Vec<Command> {
                 "list_retained_messages",
                 "MQTT's retained messages [default columns: topic bytes]",
             )
-            .columns("topic bytes", || names(RETAINED_MESSAGES))
+            .columns("topic bytes", || to_strings(RETAINED_MESSAGES))
             .arg("--prefix=PREFIX", "Only topics that begin with this"),
         ),
         command(
@@ -72,6 +103,7 @@ pub(super) fn commands() -> Vec<Command> {
     ]
 }
 
+/// Gives a listing the options that select a page, and the output for one.
 fn paged(command: Command) -> Command {
     command
         .arg("--from=FROM", "Begins at this client id or routing key")
@@ -81,4 +113,8 @@ fn paged(command: Command) -> Command {
             value_parser!(u64),
         )
         .output(output::page)
+}
+
+fn to_strings(columns: &[&str]) -> Vec<String> {
+    columns.iter().copied().map(String::from).collect()
 }

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use warren_cluster::GroupId;
 use warren_directory::statistics::ClientGauges;
 use warren_machines::client::ChannelId;
 use warren_model::name::{ClientId, RoutingKey};
@@ -39,10 +40,17 @@ mod subscribe;
 /// The size limit for all packets after CONNECT but PUBLISH.
 const CONTROL_SIZE_MAX: u32 = 1 << 20;
 
-/// The numbers of the requests that can wait for their answers at the same time.
+/// The number by which the session tells the reply to a job's request from other replies.
 const JOB: u8 = 0;
+
+/// The number that marks the reply to a lookup of retained messages.
 const LOOKUP: u8 = 1;
+
+/// The number that marks the store's reply to a settlement.
 const SETTLE: u8 = 2;
+
+/// The most bytes that CONNACK or DISCONNECT needs beside the text of its Reason String.
+const REASON_OVERHEAD_BYTES: usize = 16;
 
 /// The protocol state of one client connection.
 pub struct Connection {
@@ -53,7 +61,7 @@ pub struct Connection {
     /// The session's only channel, which has confirms.
     channel: ChannelId,
     /// The group id of the virtual host's store; 0 until it was asked for the client id.
-    store: u64,
+    store: GroupId,
     /// The bytes that have arrived of the incomplete packet in the input.
     unfinished: usize,
     job: Option<Box<Job>>,
@@ -66,13 +74,14 @@ pub struct Connection {
     retained: Retained,
 }
 
+/// How far a connection has come between CONNECT and its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     /// Waits for CONNECT.
     New,
     /// The client waits for CONNACK.
     Connecting,
-    /// It gets a CONNACK with this code after a delay.
+    /// The login was refused. The client gets a CONNACK with this code after a delay.
     Refused(Code),
     Connected,
     Ended,
@@ -83,19 +92,19 @@ enum State {
 struct Client {
     version: Version,
     id: ClientId,
-    /// See [`crate::codec::Connect::is_bridge`].
+    /// Whether the client is a bridge of mosquitto, which must not get its own messages back.
     is_bridge: bool,
     clean_start: bool,
     keep_alive_s: u16,
     expiry_s: u32,
-    /// The routing key of its will, if it has one.
+    /// The routing key of the client's will, if it has one.
     will: Option<RoutingKey>,
-    /// Whether its user may only connect through the loopback interface, and it does not.
-    is_too_far: bool,
-    /// Whether its session can outlive a connection, or has done so. Then the store has its
-    /// subscriptions and its messages.
+    /// Whether the user may only connect through the loopback interface, and has not done so.
+    violates_loopback_rule: bool,
+    /// Whether the client's session can outlive a connection, or has done so. Then the store has
+    /// its subscriptions and its messages.
     is_persistent: bool,
-    /// The most deliveries that it may have unacknowledged.
+    /// The most deliveries that the client may have unacknowledged.
     window: u16,
     packet_size_max: u32,
     topic_alias_max: u16,
@@ -129,18 +138,19 @@ impl Protocol for Connection {
         if let Err(fault) = self.continue_due_job() {
             self.fail(&fault);
         }
-        self.first_packet_ms.take_if(|due_ms| {
-            *due_ms <= self.session.now_ms() && self.job.as_deref().is_none_or(Job::is_long)
-        });
+        if let Some(due_ms) = self.first_packet_ms
+            && due_ms <= self.session.now_ms()
+            && self.job.as_deref().is_none_or(Job::has_many_filters)
+        {
+            self.first_packet_ms = None;
+        }
         if self.state == State::Connected {
             self.send_deliveries();
         }
     }
 
     fn has_work(&self) -> bool {
-        self.job_due_ms()
-            .is_some_and(|due_ms| due_ms <= self.session.now_ms())
-            || self.can_deliver()
+        self.is_job_due() || self.can_deliver()
     }
 
     fn is_busy(&self) -> bool {
@@ -160,10 +170,10 @@ impl Protocol for Connection {
 
     fn poll_ms(&self) -> Option<u64> {
         let due_ms = if self.job.is_some() {
-            self.job_due_ms()
+            self.job_due_ms()?
         } else {
-            self.first_packet_ms
-        }?;
+            self.first_packet_ms?
+        };
         Some(due_ms.saturating_sub(self.session.now_ms()))
     }
 
@@ -217,7 +227,7 @@ impl Protocol for Connection {
 
     fn gauges(&self, _: u16) -> ClientGauges {
         ClientGauges {
-            consumers: u64::from(!self.subscriptions.is_empty()),
+            consumers: if self.subscriptions.is_empty() { 0 } else { 1 },
             ..ClientGauges::default()
         }
     }
@@ -234,10 +244,10 @@ impl FrameReader for Connection {
     fn before_frame(&mut self, input: &mut BytesMut) {
         // If a DISCONNECT waited for the store, the client's next connection could take over and
         // set off the will.
-        if packet_kind(input) == Some(kind::DISCONNECT)
-            && self.session.may_work()
-            && let Err(fault) = self.hurry_publish()
-        {
+        if packet_kind(input) != Some(kind::DISCONNECT) || !self.session.may_work() {
+            return;
+        }
+        if let Err(fault) = self.hurry_publish() {
             self.fail(&fault);
         }
     }
@@ -351,7 +361,11 @@ impl Connection {
     }
 
     fn on_packet(&mut self, packet: Packet) -> Result<(), Fault> {
-        self.first_packet_ms = self.first_packet_ms.map(|_| 0);
+        if let Some(due_ms) = &mut self.first_packet_ms {
+            // The first packet has come, so only its job is left to wait for.
+            *due_ms = 0;
+        }
+
         match packet {
             Packet::Connect(connect) if self.state == State::Connecting => {
                 self.on_connect(*connect)
@@ -383,53 +397,38 @@ impl Connection {
         }
     }
 
+    /// Handles an event of the session. A fault ends the connection.
     fn handle(&mut self, event: Event) -> Result<(), Fault> {
         match (event, self.state) {
-            (Event::Ended, _) => {
-                if !matches!(self.state, State::Refused(_)) {
-                    self.state = State::Ended;
-                }
-                self.review_will();
-                self.end_deliveries();
-                (
-                    self.job,
-                    self.publishes,
-                    self.subscriptions,
-                    self.unfinished,
-                ) = Default::default();
-            }
+            (Event::Ended, _) => self.on_session_ended(),
             (Event::CloseAnswerDue, State::Refused(code)) => {
-                self.refuse(&Fault::new(code, "the login was refused"))
+                self.refuse(&Fault::new(code, "the login was refused"));
             }
-            // It comes after the session's end has begun.
+            // This event comes after the session's end has begun.
             (Event::LoginRefused(_), _) => self.on_login_refused(),
             (_, State::Refused(_) | State::Ended) => {}
             (Event::Connected(result), _) => {
-                self.channel = result.map_err(fault)?;
+                self.channel = result.map_err(refusal_fault)?;
                 self.on_answered(Ok(()))?;
             }
             (Event::Answered(_, result), _) => self.on_answered(result.map(drop))?,
             (Event::Review, _) => {
                 self.review_will();
-                self.review_subscriptions().map_err(fault)?;
+                self.review_subscriptions().map_err(refusal_fault)?;
             }
-            (Event::Decided, _) => self.on_arrived(Awaits::Decision)?,
+            (Event::Decided, _) => self.continue_job_awaiting(Awaits::Decision)?,
             (Event::Replied(_, number, result), _) => {
-                match (number, call::read_reply((*result).map_err(fault)?)?) {
-                    (LOOKUP, Answer::Found(found)) => {
-                        self.on_found(found);
-                        self.on_arrived(Awaits::Page)?;
-                    }
-                    (SETTLE, answer) => self.on_settled(&answer)?,
-                    (_, answer) => self.on_replied(answer)?,
-                }
+                let reply = (*result).map_err(refusal_fault)?;
+                self.on_reply(number, call::read_reply(reply)?)?;
             }
             (Event::ConfirmsDue(_), _) => self.on_confirms()?,
             (Event::Deliver(_, Parcel::Delivery(delivery)), _) => self.on_delivery(delivery),
             (Event::Round(round, picks), _) => self.on_round(&round, &picks)?,
-            (Event::Copies(deliveries), _) => deliveries
-                .into_iter()
-                .for_each(|delivery| self.on_stored(delivery)),
+            (Event::Copies(deliveries), _) => {
+                for delivery in deliveries {
+                    self.on_stored(delivery);
+                }
+            }
             (Event::MachineNotice(notice), _) => match Answer::from_bytes(&notice) {
                 Some(Answer::Forwarded(forwarded)) => self.on_forwarded(forwarded)?,
                 Some(answer) if answer == Status::Ousted.into() => return Err(taken_over()),
@@ -438,7 +437,7 @@ impl Connection {
             (Event::ConsumerEnded(.., Some(refusal)), _)
                 if refusal.reason == Reason::AccessRefused =>
             {
-                return Err(fault(refusal));
+                return Err(refusal_fault(refusal));
             }
             (Event::ConsumerEnded(..), _) => {
                 return Err(Fault::new(
@@ -453,7 +452,8 @@ impl Connection {
                 ));
             }
             (Event::QueueGone(group), _) if group == self.subscriptions.inbox => {
-                let text = "the node's inbox is gone, as after the node was unreachable: messages may be missing";
+                let text = "the node's inbox is gone, as after the node was unreachable: messages \
+                            may be missing";
                 return Err(Fault::new(Code::UNAVAILABLE, text));
             }
             (Event::Silent, _) => {
@@ -462,10 +462,37 @@ impl Connection {
                     "the keep alive has passed",
                 ));
             }
-            (Event::Close(refusal), _) => return Err(fault(refusal)),
+            (Event::Close(refusal), _) => return Err(refusal_fault(refusal)),
             _ => {}
         }
         Ok(())
+    }
+
+    /// Makes the last requests to the store, and frees what the connection has kept.
+    fn on_session_ended(&mut self) {
+        if !matches!(self.state, State::Refused(_)) {
+            self.state = State::Ended;
+        }
+        self.review_will();
+        self.end_deliveries();
+
+        self.job = None;
+        self.publishes = Publishes::default();
+        self.subscriptions = Subscriptions::default();
+        self.unfinished = 0;
+    }
+
+    /// Passes a queue's answer to the part that has asked. `number` is [`JOB`], [`LOOKUP`] or
+    /// [`SETTLE`].
+    fn on_reply(&mut self, number: u8, answer: Answer) -> Result<(), Fault> {
+        match (number, answer) {
+            (LOOKUP, Answer::Found(found)) => {
+                self.on_found(found);
+                self.continue_job_awaiting(Awaits::Page)
+            }
+            (SETTLE, answer) => self.on_settled(&answer),
+            (_, answer) => self.on_replied(answer),
+        }
     }
 
     fn send(&mut self, packet: &Packet) {
@@ -477,41 +504,47 @@ impl Connection {
         let peer = self.session.endpoints().peer;
         let client_id = &self.client.id;
         let code = fault.code.0;
-        match fault.code {
+        let reason = &fault.text;
+        let is_routine = matches!(
+            fault.code,
             Code::TAKEN_OVER
-            | Code::SHUTTING_DOWN
-            | Code::ADMINISTRATIVE_ACTION
-            | Code::KEEP_ALIVE_TIMEOUT => {
-                tracing::info!(%peer, ?client_id, code, reason = ?fault.text, "an MQTT connection is closed");
-            }
-            _ => {
-                tracing::warn!(%peer, ?client_id, code, reason = ?fault.text, "an MQTT connection has failed")
-            }
+                | Code::SHUTTING_DOWN
+                | Code::ADMINISTRATIVE_ACTION
+                | Code::KEEP_ALIVE_TIMEOUT
+        );
+        if is_routine {
+            tracing::info!(%peer, ?client_id, code, ?reason, "an MQTT connection is closed");
+        } else {
+            tracing::warn!(%peer, ?client_id, code, ?reason, "an MQTT connection has failed");
         }
+
         match self.state {
             State::Connecting => self.refuse(fault),
             State::Connected if self.client.version == Version::V5 => {
+                // DISCONNECT has no code "Server unavailable".
                 let code = if fault.code == Code::UNAVAILABLE {
                     Code::IMPLEMENTATION_ERROR
                 } else {
                     fault.code
                 };
-                self.send(&Packet::Disconnect(code, self.reason(fault)));
+                self.send(&Packet::Disconnect(code, self.reason_properties(fault)));
             }
             _ => {}
         }
         self.close();
     }
 
-    /// The Reason String, unless the client's packets are too small for it.
-    fn reason(&self, fault: &Fault) -> Properties {
-        let fits = fault.text.len() + 16 <= self.client.packet_size_max as usize;
+    /// The properties with a fault's Reason String, which is left out if the client's Maximum
+    /// Packet Size has no room for it.
+    fn reason_properties(&self, fault: &Fault) -> Properties {
+        let fits = fault.text.len() + REASON_OVERHEAD_BYTES <= self.client.packet_size_max as usize;
         Properties {
             reason: fits.then(|| fault.text.replace(char::is_control, " ")),
             ..Properties::default()
         }
     }
 
+    /// Ends the connection once its output is written.
     fn close(&mut self) {
         self.state = State::Ended;
         self.job = None;
@@ -530,8 +563,8 @@ fn taken_over() -> Fault {
     )
 }
 
-/// The code for a refusal of the session.
-fn fault(refusal: Refusal) -> Fault {
+/// Translates a refusal of the session into MQTT's reason code.
+fn refusal_fault(refusal: Refusal) -> Fault {
     let code = match refusal.reason {
         Reason::AccessRefused | Reason::NoVhostAccess | Reason::Forbidden => Code::NOT_AUTHORIZED,
         Reason::NoVhost => Code::BAD_CREDENTIALS,

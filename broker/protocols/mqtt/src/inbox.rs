@@ -10,6 +10,7 @@
 //! have not had their turn for earlier rounds, publishes wait unconfirmed. A connection always
 //! takes its round, and decides itself what becomes of messages that its client is too slow for.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -38,6 +39,7 @@ mod bindings;
 mod filters;
 mod machine;
 
+/// Tells the node how to create the state machine of an inbox, and the part that fans out.
 pub(crate) const KIND: MachineKind = MachineKind {
     name: INBOX,
     machine: |config| Box::new(InboxMachine::new(config)),
@@ -45,9 +47,14 @@ pub(crate) const KIND: MachineKind = MachineKind {
     fan_out: Some(|queue, directory, metadata| Box::new(Inbox::new(queue, directory, metadata))),
 };
 
-/// A request, by its session and its sequence number, for which something is in force or has
-/// failed.
-type Ready = (SessionId, u64, Status);
+/// The outcome of a session's request as far as one binding or the filters are concerned.
+#[derive(Clone, Copy)]
+struct RequestStatus {
+    session: SessionId,
+    /// The request's sequence number.
+    seq: u64,
+    status: Status,
+}
 
 /// One round can be filled while the connections take the other.
 const ROUNDS_MAX: usize = 2;
@@ -60,6 +67,10 @@ const ROUND_BYTES_MAX: usize = 16 << 20;
 /// the rest, in its own turns.
 const BRANCHING_MAX: usize = 32;
 
+/// Visiting this many subscribers costs as much as one step of a search.
+const VISITS_PER_STEP: usize = 4;
+
+/// Matches an inbox's messages with the subscriptions of this node's clean sessions.
 struct Inbox {
     queue: Arc<Queue>,
     directory: Arc<Directory>,
@@ -69,12 +80,15 @@ struct Inbox {
     subscriptions: BTreeMap<RoutingKey, Subscribers>,
     /// By the numbers of their sessions.
     sessions: FxHashMap<u64, Subscriber>,
-    /// The publish payloads that wait to be matched, and the cost of this turn so far.
+    /// The publish payloads that wait to be matched.
     unmatched: VecDeque<Bytes>,
+    /// The cost of this turn so far.
     steps: usize,
-    /// The next round: its messages, its size, and the sessions that get any.
+    /// The messages of the next round.
     messages: Vec<Bytes>,
+    /// The size of the next round, counting each session's copy.
     bytes: usize,
+    /// The sessions that get any message of the next round.
     receivers: Vec<u64>,
     /// The number of rounds that a connection has yet to take.
     rounds: Arc<AtomicUsize>,
@@ -87,54 +101,88 @@ struct Subscribers {
     binding: bindings::Key,
 }
 
+/// A session with subscriptions.
 struct Subscriber {
     mailbox: MailboxRef<SessionEvent>,
-    /// Its binding keys, ascending, each with the key that stands for it in
-    /// [`Inbox::subscriptions`].
-    keys: Vec<(RoutingKey, RoutingKey)>,
-    /// How many of the latter have `*`.
+    /// Ascending by the key that the session has subscribed to.
+    keys: Vec<SubscribedKey>,
+    /// How many of the matched keys have `*`.
     branching: usize,
-    /// The positions of its messages in the next round.
+    /// The positions of the session's messages in the next round.
     picks: Vec<u32>,
 }
 
-fn branches(key: &str) -> bool {
+/// A binding key that a session subscribes to.
+struct SubscribedKey {
+    subscribed: RoutingKey,
+    /// The key under which [`Inbox::subscriptions`] has it: the same one, or a wider one beyond
+    /// [`BRANCHING_MAX`].
+    matched: RoutingKey,
+}
+
+/// Whether a binding key has the wildcard `*`, which makes a search branch.
+fn has_star(key: &str) -> bool {
     key.split('.').any(|word| word == "*")
 }
 
 impl Subscriber {
-    /// Returns the key that stands for this one.
-    fn add(&mut self, key: RoutingKey, filters: &mut Filters) -> RoutingKey {
-        let at = self
-            .keys
-            .binary_search_by(|(known, _)| known.cmp(&key))
-            .unwrap_or_else(|at| {
-                let matched = match patterns::literal_prefix(&key) {
-                    _ if !branches(&key) || self.branching < BRANCHING_MAX => key.clone(),
-                    "" => "#".into(),
-                    prefix => format!("{prefix}.#").into(),
-                };
-                self.branching += usize::from(branches(&matched));
-                filters.acquire(&key);
-                self.keys.insert(at, (key.clone(), matched));
-                at
-            });
-        self.keys[at].1.clone()
+    fn new(mailbox: MailboxRef<SessionEvent>) -> Self {
+        Self {
+            mailbox,
+            keys: Vec::new(),
+            branching: 0,
+            picks: Vec::new(),
+        }
     }
 
-    /// Returns the key that has stood for this one, unless it stands for another one too.
-    fn remove(&mut self, key: &RoutingKey, filters: &mut Filters) -> Option<RoutingKey> {
-        let (_, matched) = self.keys.remove(
-            self.keys
-                .binary_search_by(|(known, _)| known.cmp(key))
-                .ok()?,
-        );
-        filters.release(key);
-        self.branching -= usize::from(branches(&matched));
+    /// The position of a subscribed key in `keys`, or else where it belongs.
+    fn search(&self, key: &RoutingKey) -> Result<usize, usize> {
         self.keys
-            .iter()
-            .all(|(_, other)| *other != matched)
-            .then_some(matched)
+            .binary_search_by(|known| known.subscribed.cmp(key))
+    }
+
+    /// Adds a subscription, unless the session has it. Returns the key by which the inbox matches
+    /// it.
+    fn add(&mut self, key: RoutingKey, filters: &mut Filters) -> RoutingKey {
+        let position = match self.search(&key) {
+            Ok(position) => return self.keys[position].matched.clone(),
+            Err(position) => position,
+        };
+
+        let matched: RoutingKey = if !has_star(&key) || self.branching < BRANCHING_MAX {
+            key.clone()
+        } else {
+            match patterns::literal_prefix(&key) {
+                "" => "#".into(),
+                prefix => format!("{prefix}.#").into(),
+            }
+        };
+        if has_star(&matched) {
+            self.branching += 1;
+        }
+        filters.acquire(&key);
+        self.keys.insert(
+            position,
+            SubscribedKey {
+                subscribed: key,
+                matched: matched.clone(),
+            },
+        );
+        matched
+    }
+
+    /// Removes a subscription. Returns the key by which the inbox has matched it, unless another
+    /// subscription of the session still needs that.
+    fn remove(&mut self, key: &RoutingKey, filters: &mut Filters) -> Option<RoutingKey> {
+        let position = self.search(key).ok()?;
+        let matched = self.keys.remove(position).matched;
+        filters.release(key);
+        if has_star(&matched) {
+            self.branching -= 1;
+        }
+
+        let is_still_needed = self.keys.iter().any(|other| other.matched == matched);
+        if is_still_needed { None } else { Some(matched) }
     }
 }
 
@@ -156,38 +204,42 @@ impl Inbox {
         }
     }
 
+    /// Whether no further round may be sent until the connections have taken an earlier one.
     fn awaits_connections(&self) -> bool {
         self.rounds.load(Ordering::Acquire) >= ROUNDS_MAX
     }
 
     /// Adds a publish payload to the next round, if any session subscribes to it.
     fn fan_out(&mut self, payload: &[u8]) {
-        let Some(key) = Stored::decode(payload)
-            .ok()
-            .and_then(|stored| str::from_utf8(stored.routing_key).ok())
-        else {
+        let Ok(stored) = Stored::decode(payload) else {
             return;
         };
+        let Ok(key) = str::from_utf8(stored.routing_key) else {
+            return;
+        };
+
         let position = self.messages.len() as u32;
         let mut copies = 0;
         let mut visits = 0;
         let steps = patterns::matching(&self.subscriptions, key, |_, subscribers| {
             visits += subscribers.sessions.len();
             for id in &subscribers.sessions {
-                let picks = &mut self
+                let subscriber = self
                     .sessions
                     .get_mut(id)
-                    .expect("a subscription ends with its session")
-                    .picks;
-                self.receivers.extend(picks.is_empty().then_some(*id));
+                    .expect("a subscription ends with its session");
+                let picks = &mut subscriber.picks;
+                if picks.is_empty() {
+                    self.receivers.push(*id);
+                }
                 if picks.last() != Some(&position) {
                     picks.push(position);
                     copies += 1;
                 }
             }
         });
-        // A visit is several times cheaper than a step.
-        self.steps += 1 + steps + visits / 4;
+        self.steps += 1 + steps + visits / VISITS_PER_STEP;
+
         if copies > 0 {
             // A slice would keep its whole batch in memory for as long as it waits for a slow
             // client.
@@ -196,6 +248,7 @@ impl Inbox {
         }
     }
 
+    /// Hands the messages that were matched so far to their connections, as one round.
     fn send_round(&mut self) {
         if self.messages.is_empty() {
             return;
@@ -206,7 +259,9 @@ impl Inbox {
         let directory = Arc::clone(&self.directory);
         let group = self.queue.group;
         let round = Round::new(group, std::mem::take(&mut self.messages), move || {
-            if rounds.fetch_sub(1, Ordering::AcqRel) >= ROUNDS_MAX {
+            // The last connection has taken the round. An inbox that has waited for that is woken.
+            let rounds_before = rounds.fetch_sub(1, Ordering::AcqRel);
+            if rounds_before >= ROUNDS_MAX {
                 directory.deliver_always(group, Inbound::PeerLinkWritable(directory.node()));
             }
         });
@@ -223,61 +278,62 @@ impl Inbox {
 
     /// Starts and ends subscriptions. The session is answered when their bindings and filters are
     /// in force.
-    fn subscribe(
-        &mut self,
-        session: SessionId,
-        seq: u64,
-        wish: &Subscribe,
-        now_ms: u64,
-    ) -> Option<()> {
-        for key in &wish.removed {
-            let subscriber = self.sessions.get_mut(&session.id);
-            if let Some(key) =
-                subscriber.and_then(|it| it.remove(&key.as_str().into(), &mut self.filters))
-            {
-                self.unsubscribe(session.id, &key, now_ms);
+    fn subscribe(&mut self, session: SessionId, seq: u64, request: &Subscribe, now_ms: u64) {
+        for key in &request.removed {
+            let Some(subscriber) = self.sessions.get_mut(&session.id) else {
+                break;
+            };
+            if let Some(matched) = subscriber.remove(&key.as_str().into(), &mut self.filters) {
+                self.unsubscribe(session.id, &matched, now_ms);
             }
         }
-        let mailbox = self.directory.session_mailbox(session)?;
-        for filter in &wish.added {
-            let new = || Subscriber {
-                mailbox: mailbox.clone(),
-                keys: Vec::new(),
-                branching: 0,
-                picks: Vec::new(),
-            };
-            let key = self
+
+        let Some(mailbox) = self.directory.session_mailbox(session) else {
+            return;
+        };
+        for filter in &request.added {
+            let subscriber = self
                 .sessions
                 .entry(session.id)
-                .or_insert_with(new)
-                .add(filter.key.as_str().into(), &mut self.filters);
-            let subscribers =
-                self.subscriptions
-                    .entry(key.clone())
-                    .or_insert_with(|| Subscribers {
+                .or_insert_with(|| Subscriber::new(mailbox.clone()));
+            let key = subscriber.add(filter.key.as_str().into(), &mut self.filters);
+            let subscribers = match self.subscriptions.entry(key) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => {
+                    let binding = self
+                        .bindings
+                        .acquire(&request.exchange, entry.key(), now_ms);
+                    entry.insert(Subscribers {
                         sessions: BTreeSet::new(),
-                        binding: self.bindings.acquire(&wish.exchange, &key, now_ms),
-                    });
+                        binding,
+                    })
+                }
+            };
             subscribers.sessions.insert(session.id);
             self.bindings
                 .await_binding(&subscribers.binding, session, seq);
         }
         self.filters.await_all(session, seq);
-        Some(())
     }
 
+    /// Ends all subscriptions of a session of this node.
     fn session_ended(&mut self, session: SessionId, now_ms: u64) {
-        if session.node == self.directory.node()
-            && let Some(subscriber) = self.sessions.remove(&session.id)
-        {
-            self.filters.session_ended(session);
-            for (key, matched) in &subscriber.keys {
-                self.filters.release(key);
-                self.unsubscribe(session.id, matched, now_ms);
-            }
+        if session.node != self.directory.node() {
+            return;
+        }
+        let Some(subscriber) = self.sessions.remove(&session.id) else {
+            return;
+        };
+
+        self.filters.session_ended(session);
+        for key in &subscriber.keys {
+            self.filters.release(&key.subscribed);
+            self.unsubscribe(session.id, &key.matched, now_ms);
         }
     }
 
+    /// Removes the session with the number `id` from the subscribers of a matched key. The last one
+    /// releases the key's binding.
     fn unsubscribe(&mut self, id: u64, key: &RoutingKey, now_ms: u64) {
         let Some(subscribers) = self.subscriptions.get_mut(key) else {
             return;
@@ -306,8 +362,8 @@ impl FanOut for Inbox {
                 seq,
                 request,
             } => {
-                if let Request::Subscribe(wish) = Request::from_bytes(&request)? {
-                    self.subscribe(session, seq, &wish, now_ms);
+                if let Request::Subscribe(changes) = Request::from_bytes(&request)? {
+                    self.subscribe(session, seq, &changes, now_ms);
                 }
                 None
             }
@@ -319,7 +375,8 @@ impl FanOut for Inbox {
         }
     }
 
-    /// A subscriber chooses its filters, and so what it costs to match a message.
+    /// Matches waiting messages until the turn's steps are used up. The bound is needed because a
+    /// subscriber chooses its filters, and so what it costs to match a message.
     fn work(&mut self) {
         while self.steps < TURN_STEPS_MAX as usize
             && !self.awaits_connections()
@@ -335,18 +392,27 @@ impl FanOut for Inbox {
     fn flush(&mut self, now_ms: u64) -> Vec<Effect> {
         self.send_round();
         self.steps = 0;
-        let mut ready = self.filters.update(now_ms);
-        ready.extend(self.bindings.update(now_ms));
+
+        let mut outcomes = self.filters.update(now_ms);
+        outcomes.extend(self.bindings.update(now_ms));
         // A session gets one answer: the first failure, or else the last success.
-        ready.sort_by_key(|(session, _, status)| (*session, *status == Status::Done));
-        ready.dedup_by_key(|(session, seq, _)| (*session, *seq));
-        let is_awaited =
-            |session| self.filters.is_awaited_by(session) || self.bindings.is_awaited_by(session);
-        ready.retain(|(session, _, status)| *status != Status::Done || !is_awaited(*session));
-        ready
-            .into_iter()
-            .map(|(session, seq, status)| answer(session, seq, status.into()))
-            .collect()
+        outcomes.sort_by_key(|outcome| (outcome.session, outcome.status == Status::Done));
+        outcomes.dedup_by_key(|outcome| (outcome.session, outcome.seq));
+
+        let mut answers = Vec::new();
+        for RequestStatus {
+            session,
+            seq,
+            status,
+        } in outcomes
+        {
+            let still_waits = status == Status::Done
+                && (self.filters.is_awaited_by(session) || self.bindings.is_awaited_by(session));
+            if !still_waits {
+                answers.push(answer(session, seq, status.into()));
+            }
+        }
+        answers
     }
 
     fn next_check_ms(&self) -> Option<u64> {

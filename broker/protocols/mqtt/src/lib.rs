@@ -41,17 +41,18 @@ pub const DESCRIPTOR: Descriptor = Descriptor {
     ports: Some(Ports {
         section: (options::SECTION, || Box::<options::Mqtt>::default()),
         names: &NAMES,
-        limits,
+        limits: configure_limits,
     }),
     machines: MACHINES,
     commands: commands::commands,
     verbs: verbs::VERBS,
     http: Some(Extension {
         routes: routes::ROUTES,
-        metrics: |admin| Box::pin(metrics::of_stores(admin)),
+        metrics: |admin| Box::pin(metrics::store_metrics(admin)),
     }),
 };
 
+/// The kinds of state machines that MQTT adds: the store and the inbox.
 pub const MACHINES: &[MachineKind] = &[store::KIND, inbox::KIND];
 
 /// The protocol's names by version, the oldest first.
@@ -80,12 +81,18 @@ pub const OFFER: Offer = Offer {
     start: |session| Box::new(Connection::new(session)),
 };
 
-fn limits(config: &Config, limits: &mut Limits) -> usize {
-    let own: &options::Mqtt = config.protocols.get();
+/// Adapts the limits of sessions to MQTT's options. Returns the most connections of this node.
+fn configure_limits(config: &Config, limits: &mut Limits) -> usize {
+    let options: &options::Mqtt = config.protocols.get();
+    // Registers the counters, so that they are exported before they first count.
     LazyLock::force(&metrics::METRICS);
-    limits.protocol = Some(Arc::new(own.settings(&config.limits)));
-    limits.handshake_timeout_ms = own.login_timeout_ms;
+    limits.protocol = Some(Arc::new(options.settings(&config.limits)));
+    limits.handshake_timeout_ms = options.login_timeout_ms;
     limits.mechanisms = Mechanism::ALL.to_vec();
-    limits.anonymous = config.users.anonymous().filter(|_| own.allow_anonymous);
-    own.connections_max
+    limits.anonymous = if options.allow_anonymous {
+        config.users.anonymous()
+    } else {
+        None
+    };
+    options.connections_max
 }

@@ -11,7 +11,7 @@ use warren_management::protocols::VhostMetric;
 use crate::names::STORE;
 use crate::store::{Account, StorePage, StoreQuery};
 
-/// They count for the whole process.
+/// MQTT's counters, which count for the whole process.
 pub(crate) struct Metrics {
     pub(crate) dropped_messages: IntCounter,
     pub(crate) slow_subscribers: IntCounter,
@@ -39,7 +39,7 @@ pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
 
 /// The totals of the stores that this node leads. Memory is not summed: each store has its own
 /// limit.
-pub(crate) async fn of_stores(admin: &Admin) -> Vec<VhostMetric> {
+pub(crate) async fn store_metrics(admin: &Admin) -> Vec<VhostMetric> {
     let catalog = admin.catalog();
     let query = StoreQuery::default();
     let asked = catalog
@@ -51,7 +51,7 @@ pub(crate) async fn of_stores(admin: &Admin) -> Vec<VhostMetric> {
                 admin.query_here::<StorePage>(store.group, &query).await?,
             ))
         });
-    let stores = Vec::from_iter(join_all(asked).await.into_iter().flatten());
+    let stores: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
     let metric = |name, help, combine: fn(u64, u64) -> u64, read: fn(&StorePage) -> u64| {
         let values = stores
             .iter()
@@ -70,47 +70,47 @@ pub(crate) async fn of_stores(admin: &Admin) -> Vec<VhostMetric> {
         sum(
             "warren_mqtt_sessions",
             "MQTT sessions, with or without a connection",
-            |of| of.sessions_len as u64,
+            |page| page.sessions_len as u64,
         ),
         sum(
             "warren_mqtt_retained_messages",
             "Retained MQTT messages",
-            |of| of.retained_len as u64,
+            |page| page.retained_len as u64,
         ),
         max(
             "warren_mqtt_retained_memory_bytes",
             "Memory for the index of retained messages",
-            |of| of.usage[Account::Retained],
+            |page| page.usage[Account::Retained],
         ),
         max(
             "warren_mqtt_sessions_memory_bytes",
             "Memory for sessions that outlive their connections",
-            |of| of.usage[Account::Sessions],
+            |page| page.usage[Account::Sessions],
         ),
         max(
             "warren_mqtt_backlog_memory_bytes",
             "Memory for the messages that wait for sessions",
-            |of| of.usage[Account::Backlog] + of.usage[Account::KeptBacklog],
+            |page| page.usage[Account::Backlog] + page.usage[Account::KeptBacklog],
         ),
         sum(
             "warren_mqtt_backlog_dropped_messages",
             "Messages that sessions have not got because of a limit",
-            |of| of.dropped,
+            |page| page.dropped,
         ),
         max(
             "warren_mqtt_forwards_memory_bytes",
             "Memory for publishes that the store has yet to send on",
-            |of| of.usage[Account::Forwards],
+            |page| page.usage[Account::Forwards],
         ),
         max(
             "warren_mqtt_wills_memory_bytes",
             "Memory for wills that wait for their queues",
-            |of| of.usage[Account::Wills],
+            |page| page.usage[Account::Wills],
         ),
         max(
             "warren_mqtt_memory_limit_bytes",
             "The limit for each of these kinds of memory",
-            |of| of.limits.memory,
+            |page| page.limits.memory,
         ),
     ]
 }

@@ -5,8 +5,10 @@ use warren_machines::auth::Principal;
 use warren_model::mqtt::Qos;
 use warren_model::name::ClientId;
 
-/// The name of a virtual host's store, and the beginning of those of the nodes' inboxes.
+/// The name of a virtual host's store.
 pub const STORE: &str = "amq.mqtt.store";
+
+/// The beginning of the names of the nodes' inboxes.
 pub const INBOX: &str = "amq.mqtt.inbox";
 
 /// How many publishes with QoS 1 or 2 an MQTT 5 client may have unfinished.
@@ -27,9 +29,18 @@ pub const SMALL_WILL_BYTES: u32 = 1 << 10;
 /// cannot remove it.
 pub const GENERATION: &str = "x-mqtt-generation";
 
+/// The longest client id with which the name of a session's queue has at most 255 bytes.
+const CLIENT_ID_LEN_MAX: usize = 233;
+
+/// The most bytes that the name of a shared subscription has in the name of its queue.
+const SHARE_LEN_MAX: usize = 200;
+
+/// The length of a digest in a name, in hexadecimal digits.
+const DIGEST_LEN: usize = 32;
+
 /// A client id as the broker keeps it, which fits into the name of a queue.
 pub fn client_id(sent: &str) -> ClientId {
-    fitted(sent, 233).into()
+    fit_into_queue_name(sent, CLIENT_ID_LEN_MAX).into()
 }
 
 /// Whether a filter that matches a routing key must not get its messages (MQTT 5, section 4.7.2).
@@ -48,7 +59,8 @@ pub fn session_queue(client_id: &ClientId, qos: Qos) -> String {
 
 /// The name of a shared subscription's queue.
 pub fn share_queue(share: &str, binding_key: &str) -> String {
-    format!("mqtt-share-{}-{}", fitted(share, 200), digest(binding_key))
+    let share = fit_into_queue_name(share, SHARE_LEN_MAX);
+    format!("mqtt-share-{share}-{}", digest(binding_key))
 }
 
 /// What the store keeps of a session's user. It differs for a namesake in another backend.
@@ -59,19 +71,18 @@ pub fn user_digest(user: &Principal) -> u64 {
 }
 
 /// The name itself if it can be part of a queue's name, or else its beginning and its digest.
-fn fitted(name: &str, len_max: usize) -> String {
+fn fit_into_queue_name(name: &str, len_max: usize) -> String {
     if name.len() <= len_max && !name.contains(['\r', '\n']) {
         return name.to_owned();
     }
-    format!(
-        "{}-{}",
-        name[..name.floor_char_boundary(len_max - 33)].replace(['\r', '\n'], ""),
-        digest(name)
-    )
+    let end = name.floor_char_boundary(len_max - DIGEST_LEN - 1);
+    let beginning = name[..end].replace(['\r', '\n'], "");
+    format!("{beginning}-{}", digest(name))
 }
 
+/// The beginning of a text's SHA-256, as [`DIGEST_LEN`] hexadecimal digits.
 fn digest(text: &str) -> String {
-    Sha256::digest(text)[..16]
+    Sha256::digest(text)[..DIGEST_LEN / 2]
         .iter()
         .map(|byte| format!("{byte:02x}"))
         .collect()

@@ -16,6 +16,7 @@ use super::settings::Settings;
 
 pub(crate) const SECTION: &str = "mqtt";
 
+/// The values of `mqtt.cert_client_id_from`.
 const CLIENT_IDS: &[(&str, Option<CertLogin>)] = &[
     ("none", None),
     ("distinguished_name", Some(CertLogin::DistinguishedName)),
@@ -25,11 +26,13 @@ const CLIENT_IDS: &[(&str, Option<CertLogin>)] = &[
         Some(CertLogin::SubjectAlternativeName),
     ),
 ];
+/// The values of `mqtt.topics`.
 const MAPPINGS: &[(&str, Mapping)] = &[
     ("plain", Mapping::Plain),
     ("sparkplug", Mapping::Sparkplug),
     ("exact", Mapping::Exact),
 ];
+/// The values of RabbitMQ's `mqtt.sparkplug`, each with the value of `mqtt.topics` that it becomes.
 const SPARKPLUG: &[(&str, &str)] = &[("true", "sparkplug"), ("false", "plain")];
 /// The options whose defaults are mosquitto's, with RabbitMQ's values.
 const RABBITMQ_DEFAULTS: [(&str, &str); 5] = [
@@ -68,6 +71,7 @@ sections! {
     }
 }
 
+/// The options that set the fields of [`Settings`].
 fn protocol() -> Vec<Opt<Settings>> {
     fields!(Settings {
         /// The virtual host of a client for which nothing else names one
@@ -115,7 +119,7 @@ fn protocol() -> Vec<Opt<Settings>> {
 }
 
 impl Mqtt {
-    /// What the protocol needs to know. Each account of a store gets a quarter of
+    /// The complete settings for connections. Each account of a store gets a quarter of
     /// `limits.client_memory_max`.
     pub(crate) fn settings(&self, limits: &Limits) -> Settings {
         let san_type = self.cert_client_id_san_type;
@@ -195,11 +199,10 @@ impl Section for Mqtt {
         entries: &mut Vec<Entry>,
         out: &mut Translation,
     ) -> Result<(), Error> {
-        for (option, value) in RABBITMQ_DEFAULTS
-            .into_iter()
-            .filter(|_| plugins::is_active("rabbitmq_mqtt", enabled))
-        {
-            out.set_default(option, value);
+        if plugins::is_active("rabbitmq_mqtt", enabled) {
+            for (option, value) in RABBITMQ_DEFAULTS {
+                out.set_default(option, value);
+            }
         }
         rabbitmq::translate_ports(SECTION, &["1883", "15675", "15676"], enabled, entries, out)
     }

@@ -1,5 +1,5 @@
-//! MQTT sessions and retained messages. To read or change one, a user needs the permissions that a
-//! client would need.
+//! The HTTP routes for MQTT sessions and retained messages. To read or change one, a user needs the
+//! permissions that a client would need.
 
 use std::rc::Rc;
 
@@ -32,13 +32,11 @@ async fn list(api: Rc<Api>, call: Call, verb: &str) -> Handled {
         .request(verb)
         .with("prefix", call.query("prefix"))
         .with("from", call.query("from"));
-    ask(
-        &api,
-        request.with("count", number(&call, "count")?.unwrap_or(COUNT)),
-    )
-    .await
+    let count = number(&call, "count")?.unwrap_or(COUNT);
+    ask(&api, request.with("count", count)).await
 }
 
+/// Ends a session, if the user may configure the queue that RabbitMQ would have for it.
 async fn delete_session(api: Rc<Api>, call: Call) -> Handled {
     let queue = session_queue(&client_id(call.name("client_id")), Qos::AtLeastOnce);
     api.check_all(
@@ -50,16 +48,19 @@ async fn delete_session(api: Rc<Api>, call: Call) -> Handled {
     verbs::run(api, call, "delete_mqtt_session", "").await
 }
 
+/// Returns a topic's retained message, if the user may read the topic.
 async fn retained(api: Rc<Api>, call: Call) -> Handled {
     check_topic(&api, &call, Access::Read).await?;
     verbs::one(api, call, "get_retained_message").await
 }
 
+/// Deletes a topic's retained message, if the user may publish to the topic.
 async fn delete_retained(api: Rc<Api>, call: Call) -> Handled {
     check_topic(&api, &call, Access::Write).await?;
     verbs::run(api, call, "delete_retained_message", "").await
 }
 
+/// Checks that the user has this access to MQTT's exchange, and to the topic in the path.
 async fn check_topic(api: &Api, call: &Call, access: Access) -> Result<(), Response> {
     let exchange = settings(&api.admin).exchange.as_str();
     let key = routing_key(&api.admin, call.name("topic"))?;

@@ -40,14 +40,15 @@ pub struct Settings {
     pub retained_bytes_max: u64,
     /// The limit in bytes for each of a virtual host's accounts.
     pub store_memory_max: u64,
-    /// The same for one user.
+    /// The limit in bytes for each of one user's accounts of memory.
     pub user_memory_max: u64,
     /// The largest total size of a user's retained messages and wills, and of the messages that
     /// wait for its sessions.
     pub user_bytes_max: u64,
-    /// The most messages that wait for an absent session, and their largest total size, unless a
-    /// policy sets a limit.
+    /// The most messages that wait for an absent session, unless a policy sets a limit.
     pub absent_messages_max: u64,
+    /// The largest total size of the messages that wait for an absent session, unless a policy sets
+    /// a limit.
     pub absent_bytes_max: u64,
     /// Whether messages with QoS 0 wait for an absent session.
     pub absent_keeps_qos0: bool,

@@ -18,7 +18,8 @@ use crate::settings::Settings;
 use crate::store::{SessionRow, StorePage, StoreQuery};
 use crate::wire::{Status, answer::Kind as Answer, request::Kind};
 
-/// A node answers those that end with `_here` from what only it knows.
+/// The operations that MQTT adds. A node answers those whose names end with `_here` from what only
+/// it knows.
 pub(crate) const VERBS: &[Verb] = &[
     verb!("list_mqtt_connections", |admin, _| list_connections(
         admin, "MQTT"
@@ -67,36 +68,40 @@ fn no_retained(topic: &str) -> Failure {
     )
 }
 
-/// The exchange and the mapping of topics. See [`Mqtt::settings`] for the rest.
+/// MQTT's settings as the options give them, for the exchange and the mapping of topics. Only
+/// [`Mqtt::settings`] fills in those that depend on other options.
 pub(crate) fn settings(admin: &Admin) -> &Settings {
     &admin.section::<Mqtt>().protocol
 }
 
 /// The connections that have sent CONNECT, and whose protocol's title begins with `title`.
 async fn list_connections(admin: &Admin, title: &str) -> Rows {
-    let mut all = admin.reachable_connections(false).await;
-    all.retain(|one| {
-        one.protocol_title.starts_with(title)
-            && one.device.iter().any(|it| it.columns["client_id"] != "")
+    let mut connections = admin.reachable_connections(false).await;
+    connections.retain(|connection| {
+        let device = connection.device.as_ref();
+        connection.protocol_title.starts_with(title)
+            && device.is_some_and(|device| device.columns["client_id"] != "")
     });
     let row = |connection: ConnectionInfo| {
-        let of_user = connection
+        let user_properties = connection
             .client_properties
             .get("user_property")
             .and_then(|value| value.as_table());
-        let user_property = json!(of_user.map(Arguments::from).unwrap_or_default());
-        let login_name = json!(if connection.auth_mechanism == "EXTERNAL" {
-            &connection.user
+        let user_property = json!(user_properties.map(Arguments::from).unwrap_or_default());
+        let login_name = if connection.auth_mechanism == "EXTERNAL" {
+            json!(connection.user)
         } else {
-            "none"
-        });
+            json!("none")
+        };
+
         let mut row = admin.connection_row(connection);
         row["user_property"] = user_property;
         row["ssl_login_name"] = login_name;
-        (row["conn_name"], row["connection_state"]) = (row["name"].clone(), row["state"].clone());
+        row["conn_name"] = row["name"].clone();
+        row["connection_state"] = row["state"].clone();
         row.to_string()
     };
-    Ok(map_in_turns(all, row).await)
+    Ok(map_in_turns(connections, row).await)
 }
 
 /// The group id of the request's store; `None` if the virtual host has had no MQTT client.
@@ -109,109 +114,131 @@ fn store_of(admin: &Admin, request: &Request) -> Result<Option<u64>, Failure> {
     Ok(catalog.store(vhost, STORE).map(|store| store.group))
 }
 
+/// What a page of a store lists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Listing {
+    Sessions,
+    Retained,
+}
+
+/// Asks the leader of the request's store for the page that the request's `from` and `count`
+/// select, of the names that begin with `prefix`.
 async fn store_page(
     admin: &Admin,
     request: &Request,
-    is_for_retained: bool,
+    listing: Listing,
     prefix: &str,
 ) -> Result<StorePage, Failure> {
     let Some(group) = store_of(admin, request)? else {
         return Ok(StorePage::default());
     };
-    let prefix = prefix.into();
-    let from = request.name("from").into();
-    let count = request.parse("count")?;
     let query = StoreQuery {
-        is_for_retained,
-        prefix,
-        from,
-        count,
+        is_for_retained: listing == Listing::Retained,
+        prefix: prefix.into(),
+        from: request.name("from").into(),
+        count: request.parse("count")?,
     };
-    admin
-        .perform_everywhere(
-            &Request::new("mqtt_page_here")
-                .with("group", group)
-                .with("query", json!(query)),
-        )
-        .await
-        .pop()
-        .ok_or_else(no_leader)
+
+    // All nodes are asked, and only the leader answers.
+    let question = Request::new("mqtt_page_here")
+        .with("group", group)
+        .with("query", json!(query));
+    let mut pages = admin.perform_everywhere(&question).await;
+    pages.pop().ok_or_else(no_leader)
 }
 
-/// The row is a page: `items`, the `from` of the `next` page, and the `total` in the virtual host.
+/// Lists a virtual host's sessions. The only row is a page: `items`, the `from` of the `next` page,
+/// and the `total` in the virtual host.
 async fn list_mqtt_sessions(admin: &Admin, request: &Request) -> Rows {
-    let page = store_page(admin, request, false, request.name("prefix")).await?;
+    let page = store_page(admin, request, Listing::Sessions, request.name("prefix")).await?;
     let each_max = StorePage::subscriptions_max(page.sessions.len());
     // Only its connection knows the subscriptions of a clean session.
-    let sessions = Vec::from_iter(page.sessions.iter().filter_map(|client| client.owner));
+    let sessions: Vec<_> = page
+        .sessions
+        .iter()
+        .filter_map(|client| client.owner)
+        .collect();
     let question = Request::new("mqtt_subscriptions_here")
         .with("sessions", json!(sessions))
         .with("each_max", each_max);
     let answers = admin.perform_everywhere(&question).await;
-    let mut live = BTreeMap::<SessionId, Subscriptions>::from_iter(answers);
-    let items = page.sessions.iter().map(|client| {
-        let known = client.owner.and_then(|owner| live.remove(&owner));
-        let (count, shown) = known.unwrap_or_else(|| stored_subscriptions(admin, client));
-        let (messages, bytes, unacknowledged) = client.lengths;
-        let [messages_max, bytes_max] = client.limits;
-        json!({
-            "client_id": client.client_id,
-            "connected": client.owner.is_some(),
-            "node": client.owner.map(|owner| admin.name_of(owner.node)),
-            "connection": client.owner.map(|owner| admin.pid(owner)),
-            "disconnected_at": client.owner.is_none().then_some(client.left_ms),
-            "expiry_s": client.expiry_s,
-            "expires_at": client.ends_ms,
-            "has_will": client.has_will,
-            "messages_ready": messages,
-            "messages_unacknowledged": unacknowledged,
-            "message_bytes_ready": bytes,
-            "max_length": messages_max,
-            "max_length_bytes": bytes_max,
-            "messages_dropped": client.dropped,
-            "subscription_count": count,
-            "subscriptions": Value::from_iter(shown.iter().map(|(filter, qos)| json!({"filter": filter, "qos": qos}))),
-        })
-    });
-    Ok(vec![
-        json!({"items": Value::from_iter(items), "next": page.next, "total": page.sessions_len})
-            .to_string(),
-    ])
+    let mut of_connections: BTreeMap<SessionId, Subscriptions> = answers.into_iter().collect();
+
+    let mut items = Vec::new();
+    for client in &page.sessions {
+        let of_connection = client.owner.and_then(|owner| of_connections.remove(&owner));
+        let subscriptions = of_connection.unwrap_or_else(|| stored_subscriptions(admin, client));
+        items.push(session_item(admin, client, subscriptions));
+    }
+    let row = json!({"items": items, "next": page.next, "total": page.sessions_len});
+    Ok(vec![row.to_string()])
 }
 
-/// The subscriptions that outlive a connection.
-fn stored_subscriptions(admin: &Admin, client: &SessionRow) -> Subscriptions {
-    let shares = client.holds.iter().filter(|hold| !hold.filter.is_empty());
-    let shares = Vec::from_iter(shares.map(|hold| (hold.filter.clone(), hold.options as u8 & 3)));
-    let own = client
-        .subscriptions
-        .1
+/// Describes one session for `list_mqtt_sessions`.
+fn session_item(admin: &Admin, client: &SessionRow, subscriptions: Subscriptions) -> Value {
+    let (count, shown) = subscriptions;
+    let shown: Vec<Value> = shown
         .iter()
-        .map(|(key, qos)| (settings(admin).topics.filter(key), *qos));
-    (
-        client.subscriptions.0 + shares.len(),
-        own.chain(shares).collect(),
-    )
+        .map(|(filter, qos)| json!({"filter": filter, "qos": qos}))
+        .collect();
+    let (messages, bytes, unacknowledged) = client.lengths;
+    let [messages_max, bytes_max] = client.limits;
+    json!({
+        "client_id": client.client_id,
+        "connected": client.owner.is_some(),
+        "node": client.owner.map(|owner| admin.name_of(owner.node)),
+        "connection": client.owner.map(|owner| admin.pid(owner)),
+        "disconnected_at": client.owner.is_none().then_some(client.left_ms),
+        "expiry_s": client.expiry_s,
+        "expires_at": client.ends_ms,
+        "has_will": client.has_will,
+        "messages_ready": messages,
+        "messages_unacknowledged": unacknowledged,
+        "message_bytes_ready": bytes,
+        "max_length": messages_max,
+        "max_length_bytes": bytes_max,
+        "messages_dropped": client.dropped,
+        "subscription_count": count,
+        "subscriptions": shown,
+    })
 }
 
-/// The row is a page, as in [`list_mqtt_sessions`]. It has no payloads.
+/// The subscriptions of a session that the store has: those that outlive a connection.
+fn stored_subscriptions(admin: &Admin, client: &SessionRow) -> Subscriptions {
+    let (mut count, ref keys) = client.subscriptions;
+    let topics = settings(admin).topics;
+    let mut shown: Vec<_> = keys
+        .iter()
+        .map(|(key, qos)| (topics.filter(key), *qos))
+        .collect();
+
+    // A hold with a filter is a shared subscription. The low two bits of its options are the QoS.
+    for hold in client.holds.iter().filter(|hold| !hold.filter.is_empty()) {
+        shown.push((hold.filter.clone(), hold.options as u8 & 0b11));
+        count += 1;
+    }
+    (count, shown)
+}
+
+/// Lists a virtual host's retained messages, without their payloads. The only row is a page:
+/// `items`, the `from` of the `next` page, and the `total` in the virtual host.
 async fn list_retained_messages(admin: &Admin, request: &Request) -> Rows {
-    let page = store_page(
-        admin,
-        request,
-        true,
-        &routing_key(admin, request.name("prefix"))?,
-    )
-    .await?;
-    let items = page.retained.iter().map(|retained| {
+    let prefix = routing_key(admin, request.name("prefix"))?;
+    let page = store_page(admin, request, Listing::Retained, &prefix).await?;
+
+    let mut items = Vec::new();
+    for retained in &page.retained {
         let mut topic = String::new();
         settings(admin).topics.topic(&retained.key, &mut topic);
-        json!({"topic": topic, "routing_key": retained.key, "bytes": retained.len, "expires_at": retained.expires_ms})
-    });
-    Ok(vec![
-        json!({"items": Value::from_iter(items), "next": page.next, "total": page.retained_len})
-            .to_string(),
-    ])
+        items.push(json!({
+            "topic": topic,
+            "routing_key": retained.key,
+            "bytes": retained.len,
+            "expires_at": retained.expires_ms,
+        }));
+    }
+    let row = json!({"items": items, "next": page.next, "total": page.retained_len});
+    Ok(vec![row.to_string()])
 }
 
 /// The routing key of an MQTT topic.
@@ -222,32 +249,25 @@ pub(crate) fn routing_key(admin: &Admin, topic: &str) -> Result<String, Failure>
         .ok_or_else(|| Failure::invalid("the topic is too long"))
 }
 
-/// The row is a [`MessageRow`](warren_admin_api::MessageRow).
+/// Reads a topic's retained message. The only row is a
+/// [`MessageRow`](warren_admin_api::MessageRow).
 async fn get_retained_message(admin: &Admin, request: &Request) -> Rows {
     let topic = request.name("topic");
     let group = store_of(admin, request)?.ok_or_else(|| no_retained(topic))?;
     let key = routing_key(admin, topic)?;
-    let found: Option<Value> = admin
-        .perform_everywhere(
-            &Request::new("mqtt_retained_here")
-                .with("group", group)
-                .with("key", key),
-        )
-        .await
-        .pop()
-        .ok_or_else(no_leader)?;
-    Ok(vec![found.ok_or_else(|| no_retained(topic))?.to_string()])
+    let question = Request::new("mqtt_retained_here")
+        .with("group", group)
+        .with("key", key);
+    let mut answers = admin.perform_everywhere(&question).await;
+    let found: Option<Value> = answers.pop().ok_or_else(no_leader)?;
+    let message = found.ok_or_else(|| no_retained(topic))?;
+    Ok(vec![message.to_string()])
 }
 
 async fn delete_retained_message(admin: &Admin, request: &Request) -> Rows {
     let topic = request.name("topic");
-    change_store(
-        admin,
-        request,
-        Kind::DeleteRetained(routing_key(admin, topic)?),
-        no_retained(topic),
-    )
-    .await
+    let change = Kind::DeleteRetained(routing_key(admin, topic)?);
+    change_store(admin, request, change, no_retained(topic)).await
 }
 
 /// Closes the session's connection, publishes its will, and drops its messages.
@@ -257,6 +277,8 @@ async fn delete_mqtt_session(admin: &Admin, request: &Request) -> Rows {
     change_store(admin, request, Kind::EndSession((&id).into()), missing).await
 }
 
+/// Sends a deletion to the request's store. Fails with `missing` if there is no store, or nothing
+/// to delete.
 async fn change_store(admin: &Admin, request: &Request, change: Kind, missing: Failure) -> Rows {
     let Some(group) = store_of(admin, request)? else {
         return Err(missing);
@@ -269,14 +291,11 @@ async fn change_store(admin: &Admin, request: &Request, change: Kind, missing: F
     }
 }
 
-/// A [`StorePage`], if this node leads the store.
+/// Answers a query with one row, a [`StorePage`], if this node leads the store, and else with none.
 async fn page_here(admin: &Admin, request: &Request) -> Rows {
-    let page = admin
-        .query_here::<Value>(
-            request.parse("group")?,
-            &request.parse::<StoreQuery>("query")?,
-        )
-        .await;
+    let group = request.parse("group")?;
+    let query: StoreQuery = request.parse("query")?;
+    let page = admin.query_here::<Value>(group, &query).await;
     Ok(page.iter().map(Value::to_string).collect())
 }
 
@@ -291,49 +310,46 @@ async fn retained_here(admin: &Admin, request: &Request) -> Rows {
             count: 1,
             ..StoreQuery::default()
         };
-        let found = admin
-            .query_here::<StorePage>(group, &query)
-            .await
-            .ok_or_else(no_leader)?
-            .retained
-            .pop();
-        let Some(number) = found
-            .filter(|found| *found.key == *key)
-            .map(|found| found.number)
-        else {
-            return Ok(vec![Value::Null.to_string()]);
+        let page = admin.query_here::<StorePage>(group, &query).await;
+        let mut page = page.ok_or_else(no_leader)?;
+        let number = match page.retained.pop() {
+            Some(found) if *found.key == *key => found.number,
+            _ => return Ok(vec![Value::Null.to_string()]),
         };
+
         let message = admin
             .message_here(group, number, PAYLOAD_BYTES_MAX)
             .await
             .ok_or_else(no_leader)?;
-        if let Some(message) = message.filter(|message| message.number == number) {
+        // Otherwise the message was replaced since the query.
+        if let Some(message) = message
+            && message.number == number
+        {
             return Ok(vec![json!(message).to_string()]);
         }
     }
     Err(no_leader())
 }
 
-/// A row for each of these connections that this node has, with the first of its subscriptions.
+/// Returns a row for each of the request's `sessions` that is connected to this node: its id, the
+/// number of its subscriptions, and the first `each_max` of them.
 async fn subscriptions_here(admin: &Admin, request: &Request) -> Rows {
-    let (sessions, each_max): (Vec<SessionId>, usize) =
-        (request.parse("sessions")?, request.parse("each_max")?);
-    let own = sessions
+    let sessions: Vec<SessionId> = request.parse("sessions")?;
+    let each_max: usize = request.parse("each_max")?;
+    let local_ids = sessions
         .iter()
-        .filter(|session| session.node == admin.own_id());
-    let described = admin
-        .registry()
-        .describe_some(own.map(|session| session.id).collect())
-        .await;
-    let rows = described.into_iter().filter_map(|connection| {
-        let all = connection.device?.subscriptions;
-        Some(
-            json!((
-                connection.session,
-                (all.len(), &all[..all.len().min(each_max)])
-            ))
-            .to_string(),
-        )
-    });
-    Ok(rows.collect())
+        .filter(|session| session.node == admin.own_id())
+        .map(|session| session.id)
+        .collect();
+
+    let mut rows = Vec::new();
+    for connection in admin.registry().describe_some(local_ids).await {
+        let Some(device) = connection.device else {
+            continue;
+        };
+        let count = device.subscriptions.len();
+        let shown = &device.subscriptions[..count.min(each_max)];
+        rows.push(json!((connection.session, (count, shown))).to_string());
+    }
+    Ok(rows)
 }

@@ -28,7 +28,7 @@ pub struct Subscription {
 /// A delivery from a persistent session's backlog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Handout {
-    /// It ascends, and gives the packet id.
+    /// The delivery's number in its backlog. It ascends, and gives the packet id.
     pub number: u64,
     /// The number of the last earlier delivery that is not settled, or 0. If the connection lacks
     /// that, a peer link has lost it.
@@ -45,21 +45,24 @@ pub struct Handout {
 /// A delivery that belongs to the answer to a [`Lookup`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PagePart {
-    /// See [`Found::index`].
+    /// The log index at which the page was read, which identifies the page.
     pub index: u64,
-    /// Its position in the page, and that of its key in the request.
+    /// The delivery's position in the page.
     pub position: u32,
+    /// The position of the matching key in the request.
     pub filter: u32,
 }
 
 impl Subscription {
-    pub fn of(filter: &Filter) -> Self {
+    /// Reads the options and the identifier of a filter. Invalid options become the defaults.
+    pub fn from_filter(filter: &Filter) -> Self {
         Self {
             options: Options::from_byte(filter.options as u8).unwrap_or_default(),
             id: filter.id,
         }
     }
 
+    /// The subscription as a filter with this binding key.
     pub fn to_filter(self, key: &str) -> Filter {
         Filter {
             key: key.into(),
@@ -70,30 +73,52 @@ impl Subscription {
 }
 
 impl Handout {
-    pub fn of(delivery: &Delivery) -> Self {
+    /// The fields of the flags, from the lowest bit on: the QoS in two bits, two single bits, and
+    /// `retained_for` plus one, or 0.
+    const QOS_MASK: u64 = 0b11;
+    const REPEAT_BIT: u64 = 1 << 2;
+    const DOUBTFUL_BIT: u64 = 1 << 3;
+    const RETAINED_SHIFT: u32 = 4;
+
+    /// Reads what [`Handout::to_effect`] has put into a delivery.
+    pub fn from_delivery(delivery: &Delivery) -> Self {
         let flags = delivery.get_seq;
         Self {
             number: delivery.seq,
             previous: delivery.delivery_id,
-            qos: Qos::from_level(flags as u8 & 3).unwrap_or_default(),
-            is_repeat: flags & 4 != 0,
-            is_id_doubtful: flags & 8 != 0,
-            retained_for: (flags >> 4).checked_sub(1).map(|id| id as u32),
+            qos: Qos::from_level((flags & Self::QOS_MASK) as u8).unwrap_or_default(),
+            is_repeat: flags & Self::REPEAT_BIT != 0,
+            is_id_doubtful: flags & Self::DOUBTFUL_BIT != 0,
+            retained_for: (flags >> Self::RETAINED_SHIFT)
+                .checked_sub(1)
+                .map(|id| id as u32),
         }
     }
 
+    /// The effect that delivers the message at `log_ref` to a connection, with these details.
     pub fn to_effect(self, session: SessionId, log_ref: LogRef) -> Effect {
-        let retained = self.retained_for.map_or(0, |id| u64::from(id) + 1);
-        let flags = self.qos as u64
-            | u64::from(self.is_repeat) << 2
-            | u64::from(self.is_id_doubtful) << 3
-            | retained << 4;
-        delivery(session, [self.number, self.previous, flags], log_ref)
+        let mut flags = self.qos as u64;
+        if self.is_repeat {
+            flags |= Self::REPEAT_BIT;
+        }
+        if self.is_id_doubtful {
+            flags |= Self::DOUBTFUL_BIT;
+        }
+        if let Some(id) = self.retained_for {
+            flags |= (u64::from(id) + 1) << Self::RETAINED_SHIFT;
+        }
+        let numbers = DeliveryNumbers {
+            seq: self.number,
+            delivery_id: self.previous,
+            get_seq: flags,
+        };
+        delivery_effect(session, numbers, log_ref)
     }
 }
 
 impl PagePart {
-    pub fn of(delivery: &Delivery) -> Self {
+    /// Reads what [`PagePart::to_effect`] has put into a delivery.
+    pub fn from_delivery(delivery: &Delivery) -> Self {
         Self {
             index: delivery.seq,
             position: delivery.delivery_id as u32,
@@ -101,34 +126,38 @@ impl PagePart {
         }
     }
 
+    /// The effect that delivers the message at `log_ref` to a connection, as this part of a page.
     pub fn to_effect(self, session: SessionId, log_ref: LogRef) -> Effect {
-        delivery(
-            session,
-            [self.index, self.position.into(), self.filter.into()],
-            log_ref,
-        )
+        let numbers = DeliveryNumbers {
+            seq: self.index,
+            delivery_id: self.position.into(),
+            get_seq: self.filter.into(),
+        };
+        delivery_effect(session, numbers, log_ref)
     }
 }
 
-/// A session passes these numbers on as they are.
-fn delivery(session: SessionId, [seq, delivery_id, get_seq]: [u64; 3], log_ref: LogRef) -> Effect {
-    let consumer = COPIES;
-    let redelivered = false;
-    let is_early = false;
-    let acquired = 0;
-    let failed = 0;
-    let modified = None;
+/// The fields of a delivery that a session passes on unread, so that the store can give them its
+/// own meanings.
+struct DeliveryNumbers {
+    seq: u64,
+    delivery_id: u64,
+    get_seq: u64,
+}
+
+/// The effect that delivers a message of the store, which needs no consumer.
+fn delivery_effect(session: SessionId, numbers: DeliveryNumbers, log_ref: LogRef) -> Effect {
     Effect::Deliver {
         session,
-        consumer,
-        delivery_id,
-        get_seq,
-        seq,
-        redelivered,
-        is_early,
-        acquired,
-        failed,
-        modified,
+        consumer: COPIES,
+        delivery_id: numbers.delivery_id,
+        get_seq: numbers.get_seq,
+        seq: numbers.seq,
+        redelivered: false,
+        is_early: false,
+        acquired: 0,
+        failed: 0,
+        modified: None,
         log_ref,
     }
 }
@@ -140,16 +169,16 @@ impl From<Status> for answer::Kind {
 }
 
 impl request::Kind {
-    /// `None` if the bytes are no request.
+    /// Decodes a request; `None` if the bytes are none. No bytes at all are a Subscribe that
+    /// changes nothing.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        Request::decode(bytes).ok()?.kind.or_else(|| {
-            bytes
-                .is_empty()
-                .then(|| Self::Subscribe(Subscribe::default()))
-        })
+        if bytes.is_empty() {
+            return Some(Self::Subscribe(Subscribe::default()));
+        }
+        Request::decode(bytes).ok()?.kind
     }
 
-    /// Whether the store's leader asks this.
+    /// Whether this is a request that the store's leader makes, and not a connection.
     pub fn is_system(&self) -> bool {
         matches!(
             self,
@@ -162,13 +191,14 @@ impl request::Kind {
         )
     }
 
+    /// Encodes the request.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.encoded_len());
         self.encode(&mut bytes);
         bytes
     }
 
-    /// A batch in which the leader asks this.
+    /// Encodes the request as a batch of the leader's own, which belongs to no session.
     pub fn to_system_batch(&self) -> bytes::Bytes {
         system(&Command::Call {
             offset: 0,
@@ -179,13 +209,14 @@ impl request::Kind {
 }
 
 impl answer::Kind {
-    /// `None` if the bytes are no answer.
+    /// Decodes an answer; `None` if the bytes are none.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         Answer::decode(bytes).ok()?.kind
     }
 }
 
-/// The reply to the request with the sequence number `seq`.
+/// The effect that answers a session's request with the sequence number `seq`. An unsolicited
+/// notice has the number 0.
 pub fn answer(session: SessionId, seq: u64, answer: answer::Kind) -> Effect {
     let kind = Some(Reply::Answer(
         Answer { kind: Some(answer) }.encode_to_vec().into(),

@@ -7,13 +7,45 @@ use super::kind::*;
 use super::property::*;
 use super::{
     BRIDGE_FLAG, Code, Connect, Fault, Options, Packet, Properties, Publish, Qos, RETURN_CODES,
-    Version, fixed_flags, split_shared,
+    Version, connect_flag, fixed_flags, header_flag, split_shared,
 };
 
 type Result<T> = std::result::Result<T, Fault>;
 
 /// Stands for a will where a packet type is expected. No packet has this type.
 const WILL: u8 = 0;
+
+/// The most bytes of a variable byte integer.
+const VARINT_LEN_MAX: usize = 4;
+
+/// The sizes that a packet's fixed header gives.
+#[derive(Clone, Copy)]
+pub(super) struct FixedHeader {
+    /// The size of the fixed header itself.
+    pub(super) len: usize,
+    /// The size of the rest of the packet.
+    remaining_len: usize,
+}
+
+impl FixedHeader {
+    /// The size of the whole packet.
+    pub(super) fn packet_len(self) -> usize {
+        self.len + self.remaining_len
+    }
+}
+
+/// A variable byte integer (MQTT 5, section 1.5.5).
+struct Varint {
+    value: usize,
+    /// The number of bytes that encode it.
+    len: usize,
+}
+
+/// What the protocol name and the protocol level of CONNECT say.
+struct ProtocolLevel {
+    version: Version,
+    is_bridge: bool,
+}
 
 #[cold]
 fn malformed(text: impl Into<String>) -> Fault {
@@ -25,132 +57,154 @@ fn truncated() -> Fault {
     malformed("the packet ends inside a field")
 }
 
-/// Fails with a malformed packet unless `holds`.
-fn form(holds: bool, text: &str) -> Result<()> {
-    if holds { Ok(()) } else { Err(malformed(text)) }
+/// Fails with [`Code::MALFORMED`] and this text unless `condition` is true.
+fn require_well_formed(condition: bool, text: &str) -> Result<()> {
+    if condition {
+        Ok(())
+    } else {
+        Err(malformed(text))
+    }
 }
 
-/// Fails with a protocol error unless `holds`.
-fn rule(holds: bool, text: &str) -> Result<()> {
-    if holds {
+/// Fails with [`Code::PROTOCOL_ERROR`] and this text unless `condition` is true.
+fn require_rule(condition: bool, text: &str) -> Result<()> {
+    if condition {
         Ok(())
     } else {
         Err(Fault::new(Code::PROTOCOL_ERROR, text))
     }
 }
 
-/// The size and the value of the variable byte integer with which `input` begins; `None` if it is
-/// incomplete.
-fn varint(input: &[u8]) -> Result<Option<(usize, usize)>> {
+/// Reads the variable byte integer with which `input` begins; `None` if it is incomplete.
+fn peek_varint(input: &[u8]) -> Result<Option<Varint>> {
     let mut value = 0;
-    for (at, byte) in input.iter().take(4).enumerate() {
+    // Each byte has seven bits of the value, and its high bit says that another byte follows.
+    for (at, byte) in input.iter().take(VARINT_LEN_MAX).enumerate() {
         value |= usize::from(byte & 0x7f) << (7 * at);
         if byte & 0x80 == 0 {
-            return Ok(Some((at + 1, value)));
+            return Ok(Some(Varint { value, len: at + 1 }));
         }
     }
-    form(
-        input.len() < 4,
+    require_well_formed(
+        input.len() < VARINT_LEN_MAX,
         "a variable byte integer has more than four bytes",
-    )
-    .map(|()| None)
+    )?;
+    Ok(None)
 }
 
-/// The sizes of the fixed header and of the rest of the packet; `None` until the fixed header is
-/// complete.
-pub(super) fn fixed_header(input: &[u8]) -> Result<Option<(usize, usize)>> {
-    let Some((first, rest)) = input.split_first() else {
+/// Reads and checks the fixed header with which `input` begins; `None` until it is complete.
+pub(super) fn fixed_header(input: &[u8]) -> Result<Option<FixedHeader>> {
+    let Some((first, after_first)) = input.split_first() else {
         return Ok(None);
     };
     let kind = first >> 4;
-    let flags = first & 15;
-    rule(kind != 0, "packet type 0 is reserved")?;
-    let is_valid = match kind {
-        PUBLISH => flags & 6 != 6 && flags & 14 != 8,
+    let flags = first & header_flag::ALL;
+    require_rule(kind != 0, "packet type 0 is reserved")?;
+    require_well_formed(
+        are_flags_valid(kind, flags),
+        "the fixed header has invalid flags",
+    )?;
+
+    let Some(remaining_len) = peek_varint(after_first)? else {
+        return Ok(None);
+    };
+    let is_ping = matches!(kind, PINGREQ | PINGRESP);
+    require_well_formed(!is_ping || remaining_len.value == 0, "a ping has contents")?;
+    Ok(Some(FixedHeader {
+        len: 1 + remaining_len.len,
+        remaining_len: remaining_len.value,
+    }))
+}
+
+/// Whether any version allows these flags in the fixed header of this packet type.
+fn are_flags_valid(kind: u8, flags: u8) -> bool {
+    match kind {
+        PUBLISH => {
+            let qos = (flags & header_flag::QOS) >> header_flag::QOS_SHIFT;
+            let is_dup_with_qos_0 = qos == 0 && flags & header_flag::DUP != 0;
+            qos <= 2 && !is_dup_with_qos_0
+        }
         // Version 3.1 ignores the flags of CONNECT.
         CONNECT => true,
         // Version 3.1 sets the DUP flag when it repeats these packets.
-        PUBREL | SUBSCRIBE | UNSUBSCRIBE => flags & 7 == 2,
+        PUBREL | SUBSCRIBE | UNSUBSCRIBE => flags & !header_flag::DUP == fixed_flags(kind),
         _ => flags == 0,
-    };
-    form(is_valid, "the fixed header has invalid flags")?;
-    let Some((size, len)) = varint(rest)? else {
-        return Ok(None);
-    };
-    form(
-        len == 0 || !matches!(kind, PINGREQ | PINGRESP),
-        "a ping has contents",
-    )?;
-    Ok(Some((1 + size, len)))
+    }
 }
 
 /// The version that the start of CONNECT's variable header names.
 pub(super) fn version(body: &[u8]) -> Option<Version> {
-    Reader {
-        rest: body,
+    let mut reader = Reader {
+        unread: body,
         version: Version::V311,
-    }
-    .protocol()
-    .ok()
-    .map(|(version, _)| version)
+    };
+    let level = reader.protocol_level().ok()?;
+    Some(level.version)
 }
 
 /// Decodes a complete packet whose fixed header has been checked.
 pub(super) fn packet(packet: BytesMut, header_len: usize, version: Version) -> Result<Packet> {
     let kind = packet[0] >> 4;
-    let flags = packet[0] & 15;
+    let flags = packet[0] & header_flag::ALL;
+    if version == Version::V5 {
+        // Only version 5 requires that the Remaining Length is as short as possible.
+        let mut length_reader = Reader {
+            unread: &packet[1..],
+            version,
+        };
+        length_reader.varint()?;
+    }
+
     let mut reader = Reader {
-        rest: &packet[header_len..],
+        unread: &packet[header_len..],
         version,
     };
-    if version == Version::V5 {
-        Reader {
-            rest: &packet[1..],
-            version,
-        }
-        .varint()?;
-    }
     if kind == PUBLISH {
         let publish = reader.publish(flags)?;
-        let payload_at = packet.len() - reader.rest.len();
+        let payload_at = packet.len() - reader.unread.len();
         let mut payload = packet.freeze();
         payload.advance(payload_at);
         return Ok(Packet::Publish(Publish { payload, ..publish }));
     }
     let decoded = reader.packet(kind)?;
-    form(
+    require_well_formed(
         flags == fixed_flags(kind) || reader.version == Version::V31,
         "the fixed header has invalid flags",
     )?;
-    form(
-        reader.rest.is_empty(),
+    require_well_formed(
+        reader.unread.is_empty(),
         "the packet has bytes after its last field",
     )?;
     Ok(decoded)
 }
 
+/// Reads the fields of one packet in their order. Each method consumes and checks the field that
+/// it is named after.
 struct Reader<'a> {
-    rest: &'a [u8],
+    unread: &'a [u8],
     version: Version,
 }
 
 impl<'a> Reader<'a> {
+    /// Reads what follows the fixed header of any packet but PUBLISH.
     fn packet(&mut self, kind: u8) -> Result<Packet> {
         Ok(match kind {
             CONNECT => Packet::Connect(Box::new(self.connect()?)),
             CONNACK => self.connack()?,
-            PUBACK => Packet::PubAck(self.id()?, self.outcome(kind)?.0),
-            PUBREC => Packet::PubRec(self.id()?, self.outcome(kind)?.0),
-            PUBREL => Packet::PubRel(self.id()?, self.outcome(kind)?.0),
-            PUBCOMP => Packet::PubComp(self.id()?, self.outcome(kind)?.0),
+            PUBACK => Packet::PubAck(self.packet_id()?, self.ack_code(kind)?),
+            PUBREC => Packet::PubRec(self.packet_id()?, self.ack_code(kind)?),
+            PUBREL => Packet::PubRel(self.packet_id()?, self.ack_code(kind)?),
+            PUBCOMP => Packet::PubComp(self.packet_id()?, self.ack_code(kind)?),
             SUBSCRIBE => Packet::Subscribe {
-                id: self.id()?,
+                id: self.packet_id()?,
                 subscription_id: self.properties(kind)?.subscription_ids.pop(),
                 filters: self.list(Self::subscription)?,
             },
-            UNSUBACK if self.version < Version::V5 => Packet::UnsubAck(self.id()?, Vec::new()),
+            UNSUBACK if self.version < Version::V5 => {
+                Packet::UnsubAck(self.packet_id()?, Vec::new())
+            }
             SUBACK | UNSUBSCRIBE | UNSUBACK => {
-                let id = self.id()?;
+                let id = self.packet_id()?;
                 self.properties(kind)?;
                 match kind {
                     SUBACK => Packet::SubAck(id, self.list(|reader| reader.code(kind))?),
@@ -160,103 +214,115 @@ impl<'a> Reader<'a> {
             }
             PINGREQ => Packet::PingReq,
             PINGRESP => Packet::PingResp,
-            DISCONNECT => self
-                .outcome(kind)
-                .map(|(code, properties)| Packet::Disconnect(code, properties))?,
+            DISCONNECT => {
+                let (code, properties) = self.code_and_properties(kind)?;
+                Packet::Disconnect(code, properties)
+            }
             _ => {
-                rule(self.version == Version::V5, "packet type 15 is reserved")?;
-                self.outcome(kind).map(|_| Packet::Auth)?
+                require_rule(self.version == Version::V5, "packet type 15 is reserved")?;
+                self.code_and_properties(kind)?;
+                Packet::Auth
             }
         })
     }
 
-    /// The version, and whether the client is a bridge.
-    fn protocol(&mut self) -> Result<(Version, bool)> {
+    /// Reads the protocol name and the protocol level of CONNECT.
+    fn protocol_level(&mut self) -> Result<ProtocolLevel> {
         let name = self.binary()?;
         let level = self.byte()?;
-        rule(
+        require_rule(
             matches!(name, b"MQTT" | b"MQIsdp"),
             "the protocol name is not MQTT",
         )?;
+
+        // Only the levels of versions 3.1 and 3.1.1 can have the flag of a bridge.
         let is_bridge = matches!(level ^ BRIDGE_FLAG, 3 | 4);
         let number = if is_bridge {
             level ^ BRIDGE_FLAG
         } else {
             level
         };
-        let is_named =
-            |version: &Version| *version as u8 == number && version.name().as_bytes() == name;
-        let known = [Version::V31, Version::V311, Version::V5]
-            .into_iter()
-            .find(is_named)
-            .map(|it| (it, is_bridge));
-        known.ok_or_else(|| {
-            Fault::new(
-                Code::UNSUPPORTED_VERSION,
-                format!("protocol level {level} is not supported"),
-            )
-        })
+        for version in [Version::V31, Version::V311, Version::V5] {
+            if version as u8 == number && version.name().as_bytes() == name {
+                return Ok(ProtocolLevel { version, is_bridge });
+            }
+        }
+        let text = format!("protocol level {level} is not supported");
+        Err(Fault::new(Code::UNSUPPORTED_VERSION, text))
     }
 
+    /// Reads a CONNECT by the version that it names, which becomes the reader's.
     fn connect(&mut self) -> Result<Connect> {
-        let is_bridge;
-        (self.version, is_bridge) = self.protocol()?;
+        let ProtocolLevel { version, is_bridge } = self.protocol_level()?;
+        self.version = version;
+
         let flags = self.byte()?;
         let has = |flag: u8| flags & flag != 0;
-        form(
-            !has(0x01) || self.version == Version::V31,
+        require_well_formed(
+            !has(connect_flag::RESERVED) || version == Version::V31,
             "the reserved flag of CONNECT is set",
         )?;
-        form(
-            has(0x04) || !has(0x38),
+        require_well_formed(
+            has(connect_flag::WILL) || !has(connect_flag::WILL_QOS | connect_flag::WILL_RETAIN),
             "CONNECT has the flags of a will, but no will",
         )?;
-        form(
-            has(0x80) || !has(0x40) || self.version == Version::V5,
+        require_well_formed(
+            has(connect_flag::USER_NAME) || !has(connect_flag::PASSWORD) || version == Version::V5,
             "CONNECT has a password, but no user name",
         )?;
-        let qos = Qos::from_level(flags >> 3 & 3).ok_or_else(|| malformed("the will has QoS 3"))?;
-        // The will and the password are copied, so that they do not keep the socket's read buffer
-        // in memory.
-        let will = |reader: &mut Self| -> Result<Publish> {
-            let properties = reader.properties(WILL)?;
-            let topic = reader.topic()?.to_owned();
-            rule(!topic.is_empty(), "the will's topic is empty")?;
-            let payload = Bytes::copy_from_slice(reader.binary()?);
-            Ok(Publish {
-                topic,
-                qos,
-                retain: has(0x20),
-                properties,
-                payload,
-                ..Publish::default()
-            })
-        };
-        Ok(Connect {
-            version: self.version,
+        let will_level = (flags & connect_flag::WILL_QOS) >> connect_flag::WILL_QOS_SHIFT;
+        let will_qos =
+            Qos::from_level(will_level).ok_or_else(|| malformed("the will has QoS 3"))?;
+
+        let mut connect = Connect {
+            version,
             is_bridge,
-            clean_start: has(0x02),
+            clean_start: has(connect_flag::CLEAN_START),
             keep_alive_s: self.u16()?,
             properties: self.properties(CONNECT)?,
             client_id: self.text()?.to_owned(),
-            will: has(0x04).then(|| will(self)).transpose()?,
-            user: has(0x80)
-                .then(|| self.text().map(str::to_owned))
-                .transpose()?,
-            password: has(0x40)
-                .then(|| self.binary().map(Bytes::copy_from_slice))
-                .transpose()?,
+            ..Connect::default()
+        };
+        if has(connect_flag::WILL) {
+            connect.will = Some(self.will(will_qos, has(connect_flag::WILL_RETAIN))?);
+        }
+        if has(connect_flag::USER_NAME) {
+            connect.user = Some(self.text()?.to_owned());
+        }
+        if has(connect_flag::PASSWORD) {
+            // A slice would keep the socket's read buffer in memory.
+            connect.password = Some(Bytes::copy_from_slice(self.binary()?));
+        }
+        Ok(connect)
+    }
+
+    /// Reads the will of a CONNECT, whose flags have given its QoS and its retain flag.
+    fn will(&mut self, qos: Qos, retain: bool) -> Result<Publish> {
+        let properties = self.properties(WILL)?;
+        let topic = self.topic()?.to_owned();
+        require_rule(!topic.is_empty(), "the will's topic is empty")?;
+        // A slice would keep the socket's read buffer in memory.
+        let payload = Bytes::copy_from_slice(self.binary()?);
+        Ok(Publish {
+            topic,
+            qos,
+            retain,
+            properties,
+            payload,
+            ..Publish::default()
         })
     }
 
     fn connack(&mut self) -> Result<Packet> {
         let flags = self.byte()?;
-        form(flags <= 1, "a reserved flag of CONNACK is set")?;
-        let code = match self.version {
-            Version::V5 => self.code(CONNACK)?,
-            _ => *RETURN_CODES
-                .get(usize::from(self.byte()?))
-                .ok_or_else(|| malformed("unknown return code"))?,
+        require_well_formed(flags <= 1, "a reserved flag of CONNACK is set")?;
+        let code = if self.version == Version::V5 {
+            self.code(CONNACK)?
+        } else {
+            let return_code = usize::from(self.byte()?);
+            *RETURN_CODES
+                .get(return_code)
+                .ok_or_else(|| malformed("unknown return code"))?
         };
         Ok(Packet::ConnAck {
             is_present: flags == 1,
@@ -265,50 +331,51 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Reads all but the payload.
+    /// Reads a PUBLISH without its payload. `flags` are those of the fixed header.
     fn publish(&mut self, flags: u8) -> Result<Publish> {
         let topic = self.topic()?.to_owned();
-        let qos = Qos::from_level(flags >> 1 & 3).unwrap_or_default();
+        let level = (flags & header_flag::QOS) >> header_flag::QOS_SHIFT;
+        let qos = Qos::from_level(level).unwrap_or_default();
         let id = if qos == Qos::AtMostOnce {
             0
         } else {
-            self.id()?
+            self.packet_id()?
         };
         let properties = self.properties(PUBLISH)?;
-        rule(
+        require_rule(
             !topic.is_empty() || properties.topic_alias.is_some(),
             "the topic is empty, and there is no alias",
         )?;
         Ok(Publish {
             topic,
             qos,
-            retain: flags & 1 != 0,
-            dup: flags & 8 != 0,
+            retain: flags & header_flag::RETAIN != 0,
+            dup: flags & header_flag::DUP != 0,
             id,
             properties,
             payload: Bytes::new(),
         })
     }
 
+    /// Reads one filter of a SUBSCRIBE, with its options.
     fn subscription(&mut self) -> Result<(String, Options)> {
         let filter = self.filter()?;
         let byte = self.byte()?;
+        // Before version 5, the byte only has the QoS.
         let reserved = if self.version == Version::V5 {
-            0xc0
+            0b1100_0000
         } else {
-            0xfc
+            0b1111_1100
         };
-        form(
+        require_well_formed(
             byte & reserved == 0,
             "a reserved subscription option is set",
         )?;
-        let options = Options::from_byte(byte);
-        rule(
-            options.is_some(),
-            "a subscription has QoS 3 or Retain Handling 3",
-        )?;
-        let options = options.unwrap_or_default();
-        rule(
+        let Some(options) = Options::from_byte(byte) else {
+            let text = "a subscription has QoS 3 or Retain Handling 3";
+            return Err(Fault::new(Code::PROTOCOL_ERROR, text));
+        };
+        require_rule(
             !options.no_local || split_shared(&filter).is_none(),
             "a shared subscription has No Local",
         )?;
@@ -317,25 +384,34 @@ impl<'a> Reader<'a> {
 
     /// Reads one or more items, up to the end of the packet.
     fn list<T>(&mut self, item: impl Fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
-        rule(!self.rest.is_empty(), "the packet names no topic filter")?;
-        std::iter::from_fn(|| (!self.rest.is_empty()).then(|| item(self))).collect()
-    }
-
-    /// Reads a reason code and properties, which may be left out from the end.
-    fn outcome(&mut self, kind: u8) -> Result<(Code, Properties)> {
-        if self.version < Version::V5 || self.rest.is_empty() {
-            return Ok(Default::default());
+        require_rule(!self.unread.is_empty(), "the packet names no topic filter")?;
+        let mut items = Vec::new();
+        while !self.unread.is_empty() {
+            items.push(item(self)?);
         }
-        Ok((
-            self.code(kind)?,
-            if self.rest.is_empty() {
-                Properties::default()
-            } else {
-                self.properties(kind)?
-            },
-        ))
+        Ok(items)
     }
 
+    /// Reads the reason code of a PUBACK, PUBREC, PUBREL or PUBCOMP, and drops its properties.
+    fn ack_code(&mut self, kind: u8) -> Result<Code> {
+        let (code, _) = self.code_and_properties(kind)?;
+        Ok(code)
+    }
+
+    /// Reads a reason code and properties. The packet may end before either, which then has its
+    /// default.
+    fn code_and_properties(&mut self, kind: u8) -> Result<(Code, Properties)> {
+        if self.version < Version::V5 || self.unread.is_empty() {
+            return Ok((Code::SUCCESS, Properties::default()));
+        }
+        let code = self.code(kind)?;
+        if self.unread.is_empty() {
+            return Ok((code, Properties::default()));
+        }
+        Ok((code, self.properties(kind)?))
+    }
+
+    /// Reads a reason code, which must be one that the standard lists for this packet type.
     fn code(&mut self, kind: u8) -> Result<Code> {
         let code = self.byte()?;
         let is_valid = match kind {
@@ -358,7 +434,8 @@ impl<'a> Reader<'a> {
             }
             _ => matches!(code, 0 | 0x18 | 0x19),
         };
-        rule(is_valid, "the reason code is not one of this packet's").map(|()| Code(code))
+        require_rule(is_valid, "the reason code is not one of this packet's")?;
+        Ok(Code(code))
     }
 
     /// Reads the properties of a packet of this type, or of a [`WILL`].
@@ -373,13 +450,14 @@ impl<'a> Reader<'a> {
             return Ok(properties);
         }
         let mut reader = Self {
-            rest: self.rest.split_off(..len).ok_or_else(truncated)?,
+            unread: self.unread.split_off(..len).ok_or_else(truncated)?,
             version: self.version,
         };
+        // One bit for each property identifier that has occurred.
         let mut seen = 0_u64;
         let mut forwarded = Vec::new();
-        while !reader.rest.is_empty() {
-            let start = reader.rest;
+        while !reader.unread.is_empty() {
+            let start = reader.unread;
             let id = reader.byte()?;
             if !is_property_of(kind, id) {
                 return Err(malformed(format!(
@@ -388,20 +466,21 @@ impl<'a> Reader<'a> {
             }
             let may_repeat = id == USER_PROPERTY || (id, kind) == (SUBSCRIPTION_ID, PUBLISH);
             reader.property(id, &mut properties)?;
-            rule(
-                may_repeat || seen & 1 << id == 0,
+            require_rule(
+                may_repeat || seen & (1 << id) == 0,
                 "a property is given twice",
             )?;
             seen |= 1 << id;
+            // These properties reach the subscribers as they were encoded.
             if matches!(
                 id,
                 PAYLOAD_FORMAT | CONTENT_TYPE | RESPONSE_TOPIC | CORRELATION_DATA | USER_PROPERTY
             ) {
-                forwarded.extend_from_slice(&start[..start.len() - reader.rest.len()]);
+                forwarded.extend_from_slice(&start[..start.len() - reader.unread.len()]);
             }
         }
-        let has_data = seen & 1 << AUTHENTICATION_DATA != 0;
-        rule(
+        let has_data = seen & (1 << AUTHENTICATION_DATA) != 0;
+        require_rule(
             !has_data || properties.authentication_method.is_some(),
             "Authentication Data has no method",
         )?;
@@ -422,68 +501,82 @@ impl<'a> Reader<'a> {
             ASSIGNED_CLIENT_ID => into.assigned_client_id = Some(self.text()?.to_owned()),
             AUTHENTICATION_METHOD => into.authentication_method = Some(self.text()?.to_owned()),
             REASON => into.reason = Some(self.text()?.to_owned()),
-            RECEIVE_MAX => rule(
-                *into.receive_max.insert(self.u16()?) > 0,
-                "Receive Maximum is 0",
-            )?,
-            PACKET_SIZE_MAX => rule(
-                *into.packet_size_max.insert(self.u32()?) > 0,
-                "Maximum Packet Size is 0",
-            )?,
+            RECEIVE_MAX => {
+                let max = self.u16()?;
+                require_rule(max > 0, "Receive Maximum is 0")?;
+                into.receive_max = Some(max);
+            }
+            PACKET_SIZE_MAX => {
+                let max = self.u32()?;
+                require_rule(max > 0, "Maximum Packet Size is 0")?;
+                into.packet_size_max = Some(max);
+            }
             TOPIC_ALIAS => {
-                if *into.topic_alias.insert(self.u16()?) == 0 {
+                let alias = self.u16()?;
+                if alias == 0 {
                     return Err(Fault::new(Code::INVALID_ALIAS, "the topic alias is 0"));
                 }
+                into.topic_alias = Some(alias);
             }
             SUBSCRIPTION_ID => {
                 let id = self.varint()?;
-                rule(id > 0, "a Subscription Identifier is 0")?;
+                require_rule(id > 0, "a Subscription Identifier is 0")?;
                 into.subscription_ids.push(id as u32);
             }
-            RESPONSE_TOPIC => rule(!self.topic()?.is_empty(), "the Response Topic is empty")?,
-            CONTENT_TYPE | RESPONSE_INFORMATION | SERVER_REFERENCE => _ = self.text()?,
-            CORRELATION_DATA | AUTHENTICATION_DATA => _ = self.binary()?,
-            USER_PROPERTY => _ = (self.text()?, self.text()?),
-            _ => rule(
-                self.byte()? <= 1,
-                "a property that must be 0 or 1 has another value",
-            )?,
+            RESPONSE_TOPIC => {
+                let topic = self.topic()?;
+                require_rule(!topic.is_empty(), "the Response Topic is empty")?;
+            }
+            CONTENT_TYPE | RESPONSE_INFORMATION | SERVER_REFERENCE => {
+                self.text()?;
+            }
+            CORRELATION_DATA | AUTHENTICATION_DATA => {
+                self.binary()?;
+            }
+            USER_PROPERTY => {
+                let _name = self.text()?;
+                let _value = self.text()?;
+            }
+            _ => {
+                let flag = self.byte()?;
+                require_rule(
+                    flag <= 1,
+                    "a property that must be 0 or 1 has another value",
+                )?;
+            }
         }
         Ok(())
     }
 
     fn topic(&mut self) -> Result<&'a str> {
         let topic = self.text()?;
-        rule(!has_wildcard(topic), "a topic has a wildcard").map(|()| topic)
+        require_rule(!has_wildcard(topic), "a topic has a wildcard")?;
+        Ok(topic)
     }
 
+    /// Reads a topic filter, which may be that of a shared subscription.
     fn filter(&mut self) -> Result<String> {
         let whole = self.text()?;
         let mut filter = whole;
         if whole.starts_with("$share/") {
-            let (name, rest) = split_shared(whole).unwrap_or_default();
-            rule(
+            let (name, shared_filter) = split_shared(whole).unwrap_or_default();
+            require_rule(
                 !name.is_empty() && !has_wildcard(name),
                 "a shared subscription is not $share/NAME/FILTER",
             )?;
-            filter = rest;
+            filter = shared_filter;
         }
-        let mut levels = filter.rsplit('/');
-        let is_level = |level: &str| level == "+" || !has_wildcard(level);
-        let is_valid = levels
-            .next()
-            .is_some_and(|last| last == "#" || is_level(last))
-            && levels.all(is_level);
-        form(
-            is_valid && !filter.is_empty(),
+        require_well_formed(
+            is_valid_filter(filter),
             "a topic filter is empty or has a misplaced wildcard",
         )?;
         Ok(whole.to_owned())
     }
 
-    fn id(&mut self) -> Result<u16> {
+    fn packet_id(&mut self) -> Result<u16> {
         let id = self.u16()?;
-        rule(id > 0, "the packet id is 0").map(|()| id)
+        require_rule(id > 0, "the packet id is 0")?;
+        Ok(id)
     }
 
     fn text(&mut self) -> Result<&'a str> {
@@ -493,31 +586,39 @@ impl<'a> Reader<'a> {
     }
 
     fn binary(&mut self) -> Result<&'a [u8]> {
-        take_binary(&mut self.rest).ok_or_else(truncated)
+        take_binary(&mut self.unread).ok_or_else(truncated)
     }
 
     /// Reads a variable byte integer of version 5, which must be as short as possible.
     fn varint(&mut self) -> Result<usize> {
-        let (size, value) = varint(self.rest)?.ok_or_else(truncated)?;
-        form(
-            size == 1 || self.rest[size - 1] != 0,
+        let Varint { value, len } = peek_varint(self.unread)?.ok_or_else(truncated)?;
+        require_well_formed(
+            len == 1 || self.unread[len - 1] != 0,
             "a variable byte integer is longer than necessary",
         )?;
-        self.rest.advance(size);
+        self.unread.advance(len);
         Ok(value)
     }
 
     fn byte(&mut self) -> Result<u8> {
-        self.rest.try_get_u8().map_err(|_| truncated())
+        self.unread.try_get_u8().map_err(|_| truncated())
     }
 
     fn u16(&mut self) -> Result<u16> {
-        self.rest.try_get_u16().map_err(|_| truncated())
+        self.unread.try_get_u16().map_err(|_| truncated())
     }
 
     fn u32(&mut self) -> Result<u32> {
-        self.rest.try_get_u32().map_err(|_| truncated())
+        self.unread.try_get_u32().map_err(|_| truncated())
     }
+}
+
+/// Whether a filter is not empty, each wildcard is a whole level, and `#` is only the last one.
+fn is_valid_filter(filter: &str) -> bool {
+    let is_inner_level = |level: &str| level == "+" || !has_wildcard(level);
+    let mut levels = filter.rsplit('/');
+    let last = levels.next().unwrap_or_default();
+    !filter.is_empty() && (last == "#" || is_inner_level(last)) && levels.all(is_inner_level)
 }
 
 fn has_wildcard(text: &str) -> bool {

@@ -10,39 +10,48 @@ use warren_proto::buffer::Append;
 use super::kind::*;
 use super::property::*;
 use super::{
-    Code, Connect, Options, Packet, Properties, Publish, Qos, RETURN_CODES, Version, fixed_flags,
+    BRIDGE_FLAG, Code, Connect, Packet, Properties, Publish, Qos, RETURN_CODES, Version,
+    connect_flag, fixed_flags, header_flag,
 };
 
+/// The most bytes of a string or of binary data, whose length is written in two bytes.
 const STRING_LEN_MAX: usize = u16::MAX as usize;
 
+/// The size of a whole PUBLISH packet.
 pub(super) fn publish_len(publish: &Publish, version: Version) -> usize {
-    let len = count(|out| out.publish(publish, version)) + publish.payload.len();
-    1 + count(|out| out.varint(len)) + len
+    let len = count_bytes(|out| out.publish(publish, version)) + publish.payload.len();
+    1 + count_bytes(|out| out.varint(len)) + len
 }
 
+/// Appends a PUBLISH packet to `sink`.
 pub(super) fn publish(publish: &Publish, version: Version, sink: &mut impl Sink) {
+    let mut flags = (publish.qos as u8) << header_flag::QOS_SHIFT;
+    if publish.dup {
+        flags |= header_flag::DUP;
+    }
+    if publish.retain {
+        flags |= header_flag::RETAIN;
+    }
+
     let out = sink.buffer();
-    out.byte(
-        PUBLISH << 4
-            | u8::from(publish.dup) << 3
-            | (publish.qos as u8) << 1
-            | u8::from(publish.retain),
-    );
-    out.varint(count(|out| out.publish(publish, version)) + publish.payload.len());
+    out.byte((PUBLISH << 4) | flags);
+    out.varint(count_bytes(|out| out.publish(publish, version)) + publish.payload.len());
     out.publish(publish, version);
     // A short payload is copied anyway, which spares the atomic operations of a clone.
-    match publish.payload.len() < warren_model::output::SHARE_MIN {
-        true => out.bytes(&publish.payload),
-        false => sink.share(publish.payload.clone()),
+    if publish.payload.len() < warren_model::output::SHARE_MIN {
+        out.bytes(&publish.payload);
+    } else {
+        sink.share(publish.payload.clone());
     }
 }
 
-/// For any packet but PUBLISH.
+/// The size of a whole packet of any type but PUBLISH.
 pub(super) fn packet_len(packet: &Packet, version: Version) -> usize {
-    let len = count(|out| out.body(packet, version));
-    1 + count(|out| out.varint(len)) + len
+    let len = count_bytes(|out| out.body(packet, version));
+    1 + count_bytes(|out| out.varint(len)) + len
 }
 
+/// Appends a packet to `sink`.
 pub(super) fn packet(packet: &Packet, version: Version, sink: &mut impl Sink) {
     let kind = match packet {
         Packet::Connect(_) => CONNECT,
@@ -63,12 +72,12 @@ pub(super) fn packet(packet: &Packet, version: Version, sink: &mut impl Sink) {
     };
     let out = sink.buffer();
     out.byte(kind << 4 | fixed_flags(kind));
-    out.varint(count(|out| out.body(packet, version)));
+    out.varint(count_bytes(|out| out.body(packet, version)));
     out.body(packet, version);
 }
 
 /// The number of bytes that `write` writes.
-fn count(write: impl FnOnce(&mut usize)) -> usize {
+fn count_bytes(write: impl FnOnce(&mut usize)) -> usize {
     let mut len = 0;
     write(&mut len);
     len
@@ -88,7 +97,8 @@ impl Out for BytesMut {
     }
 }
 
-/// A buffer, or a counter of bytes.
+/// Where a packet is written: a buffer, or a counter of bytes. Each method writes the field that
+/// it is named after.
 trait Out: Sized {
     fn bytes(&mut self, bytes: &[u8]);
 
@@ -110,7 +120,7 @@ trait Out: Sized {
             | Packet::PubRec(id, code)
             | Packet::PubRel(id, code)
             | Packet::PubComp(id, code) => {
-                self.short(*id);
+                self.u16(*id);
                 if is_v5 && *code != Code::SUCCESS {
                     self.byte(code.0);
                 }
@@ -120,46 +130,42 @@ trait Out: Sized {
                 subscription_id,
                 filters,
             } => {
-                self.short(*id);
+                self.u16(*id);
                 let subscription_ids = subscription_id.iter().copied().collect();
-                self.properties(
-                    &Properties {
-                        subscription_ids,
-                        ..Properties::default()
-                    },
-                    version,
-                );
+                let properties = Properties {
+                    subscription_ids,
+                    ..Properties::default()
+                };
+                self.properties(&properties, version);
                 for (filter, options) in filters {
                     self.text(filter);
-                    self.byte(
-                        if is_v5 {
-                            *options
-                        } else {
-                            Options {
-                                qos: options.qos,
-                                ..Options::default()
-                            }
-                        }
-                        .to_byte(),
-                    );
+                    // Before version 5, the byte only has the QoS.
+                    self.byte(if is_v5 {
+                        options.to_byte()
+                    } else {
+                        options.qos as u8
+                    });
                 }
             }
-            Packet::UnsubAck(id, _) if !is_v5 => self.short(*id),
+            Packet::UnsubAck(id, _) if !is_v5 => self.u16(*id),
             Packet::SubAck(id, codes) | Packet::UnsubAck(id, codes) => {
-                self.short(*id);
+                self.u16(*id);
                 self.properties(&Properties::default(), version);
-                codes.iter().for_each(|code| {
+                for Code(code) in codes {
+                    // Before version 5, there is only one code for a failure.
                     self.byte(if is_v5 {
-                        code.0
+                        *code
                     } else {
-                        code.0.min(Code::UNSPECIFIED.0)
-                    })
-                });
+                        Code::UNSPECIFIED.0.min(*code)
+                    });
+                }
             }
             Packet::Unsubscribe(id, filters) => {
-                self.short(*id);
+                self.u16(*id);
                 self.properties(&Properties::default(), version);
-                filters.iter().for_each(|filter| self.text(filter));
+                for filter in filters {
+                    self.text(filter);
+                }
             }
             Packet::Disconnect(code, properties) if is_v5 => {
                 self.byte(code.0);
@@ -176,38 +182,26 @@ trait Out: Sized {
     }
 
     fn connect(&mut self, connect: &Connect) {
-        let Connect {
-            version,
-            is_bridge,
-            clean_start,
-            keep_alive_s,
-            properties,
-            client_id,
-            will,
-            user,
-            password,
-        } = connect;
+        let version = connect.version;
+        let bridge_flag = if connect.is_bridge { BRIDGE_FLAG } else { 0 };
         self.text(version.name());
-        self.byte(*version as u8 | if *is_bridge { super::BRIDGE_FLAG } else { 0 });
-        let of_will = will.as_ref().map_or(0, |will| {
-            u8::from(will.retain) << 5 | (will.qos as u8) << 3 | 4
-        });
-        self.byte(
-            u8::from(user.is_some()) << 7
-                | u8::from(password.is_some()) << 6
-                | of_will
-                | u8::from(*clean_start) << 1,
-        );
-        self.short(*keep_alive_s);
-        self.properties(properties, *version);
-        self.text(client_id);
-        if let Some(will) = will {
-            self.properties(&will.properties, *version);
+        self.byte(version as u8 | bridge_flag);
+        self.byte(connect_flags(connect));
+        self.u16(connect.keep_alive_s);
+        self.properties(&connect.properties, version);
+
+        self.text(&connect.client_id);
+        if let Some(will) = &connect.will {
+            self.properties(&will.properties, version);
             self.text(&will.topic);
             self.binary(&will.payload);
         }
-        user.iter().for_each(|user| self.text(user));
-        password.iter().for_each(|password| self.binary(password));
+        if let Some(user) = &connect.user {
+            self.text(user);
+        }
+        if let Some(password) = &connect.password {
+            self.binary(password);
+        }
     }
 
     /// Writes the variable header of PUBLISH.
@@ -215,46 +209,48 @@ trait Out: Sized {
     fn publish(&mut self, publish: &Publish, version: Version) {
         self.text(&publish.topic);
         if publish.qos != Qos::AtMostOnce {
-            self.short(publish.id);
+            self.u16(publish.id);
         }
         self.properties(&publish.properties, version);
     }
 
+    /// Writes the properties with their length. Before version 5 there are none.
     #[inline]
     fn properties(&mut self, properties: &Properties, version: Version) {
         if version == Version::V5 {
-            let len = count(|out| out.each_property(properties));
+            let len = count_bytes(|out| out.property_list(properties));
             self.varint(len);
             if len > 0 {
-                self.each_property(properties);
+                self.property_list(properties);
             }
         }
     }
 
-    fn each_property(&mut self, properties: &Properties) {
-        self.number(
+    /// Writes the properties that are set, without their length.
+    fn property_list(&mut self, properties: &Properties) {
+        self.optional_number(
             MESSAGE_EXPIRY,
             properties.message_expiry_s.map(u32::to_be_bytes),
         );
-        self.number(
+        self.optional_number(
             SESSION_EXPIRY,
             properties.session_expiry_s.map(u32::to_be_bytes),
         );
-        self.number(WILL_DELAY, properties.will_delay_s.map(u32::to_be_bytes));
-        self.number(
+        self.optional_number(WILL_DELAY, properties.will_delay_s.map(u32::to_be_bytes));
+        self.optional_number(
             PACKET_SIZE_MAX,
             properties.packet_size_max.map(u32::to_be_bytes),
         );
-        self.number(
+        self.optional_number(
             SERVER_KEEP_ALIVE,
             properties.server_keep_alive_s.map(u16::to_be_bytes),
         );
-        self.number(RECEIVE_MAX, properties.receive_max.map(u16::to_be_bytes));
-        self.number(
+        self.optional_number(RECEIVE_MAX, properties.receive_max.map(u16::to_be_bytes));
+        self.optional_number(
             TOPIC_ALIAS_MAX,
             properties.topic_alias_max.map(u16::to_be_bytes),
         );
-        self.number(TOPIC_ALIAS, properties.topic_alias.map(u16::to_be_bytes));
+        self.optional_number(TOPIC_ALIAS, properties.topic_alias.map(u16::to_be_bytes));
         for id in &properties.subscription_ids {
             self.byte(SUBSCRIPTION_ID);
             self.varint(*id as usize);
@@ -276,34 +272,35 @@ trait Out: Sized {
         self.bytes(&properties.forwarded);
     }
 
+    /// Writes the property `id`, whose value is a big-endian number, if it is set.
     #[inline]
-    fn number<const N: usize>(&mut self, id: u8, value: Option<[u8; N]>) {
+    fn optional_number<const N: usize>(&mut self, id: u8, value: Option<[u8; N]>) {
         if let Some(value) = value {
             self.byte(id);
             self.bytes(&value);
         }
     }
 
-    /// Cuts a string that is too long.
+    /// Writes a string with its length. One that is too long is cut.
     #[inline]
     fn text(&mut self, text: &str) {
-        self.binary(
-            if text.len() > STRING_LEN_MAX {
-                cut_to(text, STRING_LEN_MAX)
-            } else {
-                text
-            }
-            .as_bytes(),
-        );
+        let text = if text.len() > STRING_LEN_MAX {
+            cut_to(text, STRING_LEN_MAX)
+        } else {
+            text
+        };
+        self.binary(text.as_bytes());
     }
 
     #[inline]
     fn binary(&mut self, bytes: &[u8]) {
         let len = bytes.len().min(STRING_LEN_MAX);
-        self.short(len as u16);
+        self.u16(len as u16);
         self.bytes(&bytes[..len]);
     }
 
+    /// Writes a variable byte integer: seven bits in each byte, whose high bit says that another
+    /// byte follows.
     #[inline]
     fn varint(&mut self, mut value: usize) {
         while value > 0x7f {
@@ -314,7 +311,7 @@ trait Out: Sized {
     }
 
     #[inline]
-    fn short(&mut self, value: u16) {
+    fn u16(&mut self, value: u16) {
         self.bytes(&value.to_be_bytes());
     }
 
@@ -322,6 +319,27 @@ trait Out: Sized {
     fn byte(&mut self, value: u8) {
         self.bytes(&[value]);
     }
+}
+
+/// The Connect Flags, which say which optional fields a CONNECT has.
+fn connect_flags(connect: &Connect) -> u8 {
+    let mut flags = 0;
+    if connect.clean_start {
+        flags |= connect_flag::CLEAN_START;
+    }
+    if let Some(will) = &connect.will {
+        flags |= connect_flag::WILL | ((will.qos as u8) << connect_flag::WILL_QOS_SHIFT);
+        if will.retain {
+            flags |= connect_flag::WILL_RETAIN;
+        }
+    }
+    if connect.user.is_some() {
+        flags |= connect_flag::USER_NAME;
+    }
+    if connect.password.is_some() {
+        flags |= connect_flag::PASSWORD;
+    }
+    flags
 }
 
 /// The nearest return code of CONNACK before version 5.

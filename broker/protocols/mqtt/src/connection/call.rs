@@ -1,5 +1,6 @@
 //! Encodes requests to the store, the inbox and other queues, and decodes their answers.
 
+use warren_cluster::GroupId;
 use warren_machines::auth::{Principal, Rights};
 use warren_proto::queue::reply::Kind as Reply;
 use warren_session::session::publish::Message;
@@ -8,7 +9,7 @@ use warren_session::session::{Call, Expect};
 use super::Connection;
 use crate::codec::{Code, Fault};
 use crate::names::user_digest;
-use crate::wire::{Status, answer::Kind as Answer, request::Kind as Question};
+use crate::wire::{Status, answer::Kind as Answer, request::Kind as QueueRequest};
 
 impl Connection {
     /// Sends a request and its message to the queue with this group id. `mqtt.proto` says which
@@ -16,18 +17,20 @@ impl Connection {
     /// the permissions for it.
     pub(super) fn call(
         &mut self,
-        group: u64,
-        mut request: Question,
+        group: GroupId,
+        mut request: QueueRequest,
         message: Option<&Message<'_>>,
         expect: Expect,
     ) {
-        if let Question::Room(size) = request {
-            return self
-                .session
+        if let QueueRequest::Room(size) = request {
+            self.session
                 .call(self.channel, group, Call::Room(size), expect);
+            return;
         }
+
+        // Only the session knows the user, whom a Connect has to name.
         let encode = &mut |user: &Principal| {
-            if let Question::Connect(connect) = &mut request {
+            if let QueueRequest::Connect(connect) = &mut request {
                 connect.user = user_digest(user);
                 if let Some(lease) = &mut connect.will_lease {
                     lease.expires_ms = user.expires_ms;
@@ -41,17 +44,12 @@ impl Connection {
     }
 }
 
+/// Decodes a queue's reply. The reply to a request for room becomes `Full` or `Done`.
 pub(super) fn read_reply(reply: Reply) -> Result<Answer, Fault> {
     let answer = match reply {
         Reply::Answer(answer) => Answer::from_bytes(&answer),
-        Reply::Room(room) => Some(
-            if room.is_full {
-                Status::Full
-            } else {
-                Status::Done
-            }
-            .into(),
-        ),
+        Reply::Room(room) if room.is_full => Some(Status::Full.into()),
+        Reply::Room(_) => Some(Status::Done.into()),
         _ => None,
     };
     answer.ok_or_else(|| Fault::new(Code::UNAVAILABLE, "a queue's answer is malformed"))

@@ -1,14 +1,13 @@
 //! CONNECT and DISCONNECT: the login, the virtual host, and the client's session in the store.
 
-use crate::settings::Settings;
 use bytes::Bytes;
-use std::sync::Arc;
 use warren_machines::auth::{
     Access, Device, Identity, Mechanism, PlainCredentials, may_connect_from,
 };
 use warren_model::mqtt::topic::Mapping;
 use warren_model::name::RoutingKey;
 use warren_model::types::{ShortStr, Table, Value};
+use warren_session::session::publish::Message;
 use warren_session::session::{
     ClientLogin, ConnectRequest, End, Expect, Need, Reason, Refusal, Request,
 };
@@ -16,11 +15,12 @@ use warren_session::session::{
 use super::deliver::WINDOW_MAX;
 use super::job::{Awaits, Progress, Stop, Task};
 use super::subscribe::SESSIONS_FULL;
-use super::{Client, Connection, State, fault, protocol_error};
+use super::{Client, Connection, State, protocol_error, refusal_fault};
 use crate::codec::{Code, Connect, Fault, Packet, Properties, Publish, Qos, Version};
 use crate::names::{RECEIVE_MAX, SMALL_WILL_BYTES, STORE, client_id, session_queue};
+use crate::settings::Settings;
 use crate::wire::{
-    self as mqtt, Hold, Status, WillLease, answer::Kind as Answer, request::Kind as Question,
+    self as mqtt, Hold, Status, WillLease, answer::Kind as Answer, request::Kind as QueueRequest,
 };
 
 /// How long a client waits for the previous owner of its id to end in order. Only an owner whose
@@ -32,65 +32,31 @@ const TAKEOVER_MS: u64 = 2_000;
 /// at once.
 const FIRST_PACKET_MS: u64 = 500;
 
+/// The session's heartbeat interval for each second of keep alive. The session gives up after two
+/// intervals, and the standard after one and a half times the keep alive.
+const HEARTBEAT_MS_PER_KEEP_ALIVE_S: u64 = 750;
+
 /// A CONNECT that has no answer yet.
 #[derive(Default)]
 pub(super) struct Connecting {
     will: Option<Publish>,
+    /// Whether the job has run before.
     has_begun: bool,
-    /// For CONNACK.
+    /// The properties for CONNACK.
     properties: Properties,
     /// The store has said that the session is another user's.
     is_foreign: bool,
-    /// The question that the store has got, and its answer if that has made this connection the
-    /// owner.
+    /// The request that the store has got.
     attempt: Option<mqtt::Connect>,
+    /// The store's answer, once it has made this connection the owner of the client id.
     connected: Option<mqtt::Connected>,
 }
 
 impl Connection {
+    /// Checks a CONNECT, and asks the session for the login. The rest is [a job](Self::connect).
     pub(super) fn on_connect(&mut self, connect: Connect) -> Result<(), Fault> {
-        let version = connect.version;
-        let clean_start = connect.clean_start;
-        let asked = &connect.properties;
-        let settings = self.settings();
-        let expiry_s = if version == Version::V5 || clean_start {
-            asked.session_expiry_s.unwrap_or(0)
-        } else {
-            u32::MAX
-        };
-        let is_too_patient = version == Version::V5
-            && settings.keep_alive_max_s > 0
-            && !(1..=settings.keep_alive_max_s).contains(&connect.keep_alive_s);
-        let mut properties = Properties {
-            session_expiry_s: Some(settings.session_expiry_max_s).filter(|max_s| *max_s < expiry_s),
-            server_keep_alive_s: is_too_patient.then_some(settings.keep_alive_max_s),
-            receive_max: Some(RECEIVE_MAX),
-            packet_size_max: Some(settings.packet_size_max),
-            topic_alias_max: Some(settings.topic_alias_max).filter(|max| *max > 0),
-            ..Properties::default()
-        };
-        self.client = Client {
-            version,
-            id: client_id(&connect.client_id),
-            is_bridge: connect.is_bridge,
-            clean_start,
-            keep_alive_s: properties
-                .server_keep_alive_s
-                .unwrap_or(connect.keep_alive_s),
-            expiry_s: properties.session_expiry_s.unwrap_or(expiry_s),
-            window: asked
-                .receive_max
-                .unwrap_or(u16::MAX)
-                .min(settings.prefetch)
-                .clamp(1, WINDOW_MAX),
-            packet_size_max: asked.packet_size_max.unwrap_or(u32::MAX),
-            topic_alias_max: asked
-                .topic_alias_max
-                .unwrap_or(0)
-                .min(settings.topic_alias_max),
-            ..Client::default()
-        };
-        if let Some(method) = &asked.authentication_method {
+        let mut properties = self.negotiate(&connect);
+        if let Some(method) = &connect.properties.authentication_method {
             return Err(Fault::new(
                 Code::BAD_AUTHENTICATION_METHOD,
                 format!("unknown authentication method {method:.64}"),
@@ -106,23 +72,15 @@ impl Connection {
             code: Code::SUCCESS,
             properties: properties.clone(),
         };
-        if connack.encoded_len(version) > self.client.packet_size_max as usize {
+        if connack.encoded_len(connect.version) > self.client.packet_size_max as usize {
             return Err(Fault::new(
                 Code::PACKET_TOO_LARGE,
                 "the client's Maximum Packet Size has no room for CONNACK",
             ));
         }
+
         let (vhost, identity) = self.identify(connect.user.as_deref(), connect.password.clone())?;
-        let user_properties = asked
-            .user()
-            .map(|(name, value)| (ShortStr::cut(name), Value::from(value.to_owned())))
-            .collect::<Table>();
-        let mut listed = Table::new();
-        listed.insert("client_id", String::from(&self.client.id));
-        if !user_properties.is_empty() {
-            listed.insert("user_property", user_properties);
-        }
-        self.session.introduce(&listed).map_err(fault)?;
+        self.introduce_client(&connect.properties)?;
         let escapes = self.settings().topics == Mapping::Exact;
         let device = Device {
             client_id: self.client.id.clone(),
@@ -143,9 +101,7 @@ impl Connection {
         let login = ClientLogin {
             identity,
             device: Some(device),
-            // The session gives up after two intervals, and the standard after one and a half times
-            // the keep alive.
-            heartbeat_ms: 750 * u64::from(self.client.keep_alive_s),
+            heartbeat_ms: HEARTBEAT_MS_PER_KEEP_ALIVE_S * u64::from(self.client.keep_alive_s),
             client_heartbeat_ms: 0,
         };
         self.session.connect(ConnectRequest {
@@ -157,12 +113,76 @@ impl Connection {
         Ok(())
     }
 
+    /// Sets the client's limits and intervals from its CONNECT and the broker's settings. Returns
+    /// the properties by which CONNACK tells it the broker's limits.
+    fn negotiate(&mut self, connect: &Connect) -> Properties {
+        let settings = self.settings();
+        let requested = &connect.properties;
+        let is_v5 = connect.version == Version::V5;
+
+        // Before version 5, a session that is not clean never expires.
+        let expiry_s = if is_v5 || connect.clean_start {
+            requested.session_expiry_s.unwrap_or(0)
+        } else {
+            u32::MAX
+        };
+        let expiry_max_s = settings.session_expiry_max_s;
+        let overrides_keep_alive = is_v5
+            && settings.keep_alive_max_s > 0
+            && !(1..=settings.keep_alive_max_s).contains(&connect.keep_alive_s);
+        let properties = Properties {
+            session_expiry_s: (expiry_s > expiry_max_s).then_some(expiry_max_s),
+            server_keep_alive_s: overrides_keep_alive.then_some(settings.keep_alive_max_s),
+            receive_max: Some(RECEIVE_MAX),
+            packet_size_max: Some(settings.packet_size_max),
+            topic_alias_max: (settings.topic_alias_max > 0).then_some(settings.topic_alias_max),
+            ..Properties::default()
+        };
+
+        let receive_max = requested.receive_max.unwrap_or(u16::MAX);
+        let topic_alias_max = requested.topic_alias_max.unwrap_or(0);
+        self.client = Client {
+            version: connect.version,
+            id: client_id(&connect.client_id),
+            is_bridge: connect.is_bridge,
+            clean_start: connect.clean_start,
+            keep_alive_s: properties
+                .server_keep_alive_s
+                .unwrap_or(connect.keep_alive_s),
+            expiry_s: expiry_s.min(expiry_max_s),
+            window: receive_max.min(settings.prefetch).clamp(1, WINDOW_MAX),
+            packet_size_max: requested.packet_size_max.unwrap_or(u32::MAX),
+            topic_alias_max: topic_alias_max.min(settings.topic_alias_max),
+            ..Client::default()
+        };
+        properties
+    }
+
+    /// Gives the session the client properties that operators see: the client id, and the User
+    /// Properties of CONNECT.
+    fn introduce_client(&mut self, properties: &Properties) -> Result<(), Fault> {
+        let user_properties: Table = properties
+            .user()
+            .map(|(name, value)| (ShortStr::cut(name), Value::from(value.to_owned())))
+            .collect();
+        let mut client_properties = Table::new();
+        client_properties.insert("client_id", String::from(&self.client.id));
+        if !user_properties.is_empty() {
+            client_properties.insert("user_property", user_properties);
+        }
+        self.session
+            .introduce(&client_properties)
+            .map_err(refusal_fault)?;
+        Ok(())
+    }
+
+    /// Refuses a client id that differs from the one in the client's certificate, or that is empty
+    /// although the broker may not assign one.
     fn check_client_id(&self, connect: &Connect) -> Result<(), Fault> {
-        let certified = self
-            .settings()
-            .cert_client_id
-            .and_then(|part| Some(self.session.certificate()?.login(part)));
-        if certified.is_some_and(|name| name != Some(&connect.client_id)) {
+        if let Some(part) = self.settings().cert_client_id
+            && let Some(certificate) = self.session.certificate()
+            && certificate.login(part) != Some(&connect.client_id)
+        {
             return Err(Fault::new(
                 Code::INVALID_CLIENT_ID,
                 "the client id is not the one in the client's certificate",
@@ -188,26 +208,23 @@ impl Connection {
         let catalog = self.session.catalog();
         let limits = self.session.limits();
         let endpoints = self.session.endpoints();
-        let (named, user) = match user.map(|user| user.rsplit_once(':').ok_or(user)) {
-            Some(Ok((vhost, user))) => (Some(vhost.to_owned()), Some(user)),
-            Some(Err(user)) => (None, Some(user)),
-            None => (None, None),
+        // A user name may have the form `VHOST:USER`.
+        let (named_vhost, user) = match user.and_then(|user| user.rsplit_once(':')) {
+            Some((vhost, user)) => (Some(vhost.to_owned()), Some(user)),
+            None => (None, user),
         };
         let certified = self
             .session
             .certificate()
             .and_then(|certificate| certificate.login(limits.cert_name));
         let (name, identity) = match (user, password, certified, &limits.anonymous) {
-            (Some(user), Some(password), ..) if !password.is_empty() => (
-                user,
-                Identity::Password(
-                    Mechanism::Plain,
-                    PlainCredentials {
-                        user: user.to_owned(),
-                        password,
-                    },
-                ),
-            ),
+            (Some(user), Some(password), ..) if !password.is_empty() => {
+                let credentials = PlainCredentials {
+                    user: user.to_owned(),
+                    password,
+                };
+                (user, Identity::Password(Mechanism::Plain, credentials))
+            }
             (None, None, Some(name), _) if self.settings.cert_login => {
                 (name, Identity::Certificate)
             }
@@ -219,34 +236,29 @@ impl Connection {
                 ));
             }
         };
-        self.client.is_too_far =
+        self.client.violates_loopback_rule =
             !may_connect_from(name, endpoints.peer.ip(), &limits.loopback_users);
 
-        let mapped = |parameter, key: &str| {
-            Some(
-                catalog
-                    .global_parameter(parameter)?
-                    .get(key)?
-                    .as_str()?
-                    .to_owned(),
-            )
+        let mapped_vhost = |parameter, key: &str| {
+            let mapping = catalog.global_parameter(parameter)?;
+            let vhost = mapping.get(key)?.as_str()?;
+            Some(vhost.to_owned())
         };
-        let of_port = mapped(
-            "mqtt_port_to_vhost_mapping",
-            &endpoints.local.port().to_string(),
-        );
+        let port = endpoints.local.port().to_string();
+        let port_vhost = mapped_vhost("mqtt_port_to_vhost_mapping", &port);
         let vhost = match certified {
-            Some(name) => mapped("mqtt_default_vhosts", name).or(of_port).or(named),
-            None => named.or(of_port),
+            Some(name) => mapped_vhost("mqtt_default_vhosts", name)
+                .or(port_vhost)
+                .or(named_vhost),
+            None => named_vhost.or(port_vhost),
         };
-        Ok((
-            vhost.unwrap_or_else(|| self.settings.vhost.clone()),
-            identity,
-        ))
+        let vhost = vhost.unwrap_or_else(|| self.settings.vhost.clone());
+        Ok((vhost, identity))
     }
 
+    /// Ends the session after a refused login. CONNACK follows after a delay.
     pub(super) fn on_login_refused(&mut self) {
-        self.state = State::Refused(if self.client.is_too_far {
+        self.state = State::Refused(if self.client.violates_loopback_rule {
             Code::NOT_AUTHORIZED
         } else {
             Code::BAD_CREDENTIALS
@@ -260,12 +272,16 @@ impl Connection {
         connecting: &mut Connecting,
         progress: &mut Progress,
     ) -> Result<(), Stop> {
-        progress.failure.take().map_or(Ok(()), Err)?;
+        if let Some(fault) = progress.failure.take() {
+            return Err(fault.into());
+        }
         // A client may have given up on this node and connected to another one. The turn's end
         // shows if it has hung up.
-        if !std::mem::replace(&mut connecting.has_begun, true) {
+        if !connecting.has_begun {
+            connecting.has_begun = true;
             return Err(Stop::Wait(Awaits::Time(0)));
         }
+
         if connecting.connected.is_none() {
             connecting.connected = Some(self.take_client_id(connecting, progress)?);
         }
@@ -273,43 +289,18 @@ impl Connection {
         else {
             return Ok(());
         };
-        let catalog = self.session.catalog();
-        for missing in connected
-            .holds
-            .iter_mut()
-            .filter(|hold| hold.group > 0 && !catalog.has_queue(hold.group))
-        {
-            if catalog.routing_version() < missing.group {
-                return Err(self.pause(progress));
-            }
-            // The queue was deleted. A shared subscription needs another one, and an imported
-            // session does without it.
-            if !self.renew_share(missing, progress)? {
-                self.call(
-                    self.store,
-                    Question::LetGo(std::mem::take(missing).queue),
-                    None,
-                    Expect::Nothing,
-                );
-            }
-        }
-        connected.holds.retain(|hold| hold.group > 0);
-        // A new queue cannot have the name of one that is pending deletion.
-        for found in &attempt.found {
-            if !connected.holds.contains(found) && catalog.has_queue(found.group) {
-                return Err(self.request(Request::DeleteGroup(found.group), progress));
-            }
-        }
+        self.reconcile_holds(&mut connected.holds, &attempt.found, progress)?;
+
         self.client.is_persistent = connected.is_present || self.client.expiry_s > 0;
         self.check_subscriptions(connected, progress)?;
         self.adopt_bindings(connected, progress)?;
         for hold in &connected.holds {
             self.consume(hold)?;
         }
-        connected
-            .subscriptions
-            .iter()
-            .for_each(|filter| _ = self.subscriptions.insert(filter));
+
+        for filter in &connected.subscriptions {
+            self.subscriptions.insert(filter);
+        }
         self.publishes.resume(connected);
         let properties = std::mem::take(&mut connecting.properties);
         self.send(&Packet::ConnAck {
@@ -325,6 +316,49 @@ impl Connection {
         Ok(())
     }
 
+    /// Replaces or drops the session's holds on queues that were deleted, and deletes the queues in
+    /// `found` that the session has not adopted.
+    fn reconcile_holds(
+        &mut self,
+        holds: &mut Vec<Hold>,
+        found: &[Hold],
+        progress: &mut Progress,
+    ) -> Result<(), Stop> {
+        let catalog = self.session.catalog();
+        for hold in holds.iter_mut() {
+            if hold.group == 0 || catalog.has_queue(hold.group) {
+                continue;
+            }
+            // This node may not have heard of the queue's declaration yet.
+            if catalog.routing_version() < hold.group {
+                return Err(self.pause(progress));
+            }
+
+            // The queue was deleted. A shared subscription needs another one, and an imported
+            // session does without it.
+            let is_renewed = self.renew_share(hold, progress)?;
+            if !is_renewed {
+                // The emptied hold has the group id 0, so the job's next run skips it.
+                let queue = std::mem::take(hold).queue;
+                self.call(
+                    self.store,
+                    QueueRequest::LetGo(queue),
+                    None,
+                    Expect::Nothing,
+                );
+            }
+        }
+        holds.retain(|hold| hold.group > 0);
+
+        // A new queue cannot have the name of one that is pending deletion.
+        for queue in found {
+            if !holds.contains(queue) && catalog.has_queue(queue.group) {
+                return Err(self.request(Request::DeleteGroup(queue.group), progress));
+            }
+        }
+        Ok(())
+    }
+
     /// Makes this connection the owner of its client id.
     fn take_client_id(
         &mut self,
@@ -335,79 +369,98 @@ impl Connection {
         let Some(store) = catalog.store(self.session.vhost(), STORE) else {
             return Err(self.request(Request::DeclareStore(STORE), progress));
         };
-        let will = connecting
-            .will
-            .as_ref()
-            .map(|will| self.to_message(will, 0))
-            .transpose()?;
+        let will = match &connecting.will {
+            Some(will) => Some(self.to_message(will, 0)?),
+            None => None,
+        };
         let attempt = match &connecting.attempt {
             Some(attempt) => attempt.clone(),
-            None => {
-                if let Some(will) = &will {
-                    self.session
-                        .check(Need::Publish(&will.exchange, Some(&will.routing_key)))?;
-                    if self.session.is_alarmed() && will.size() > SMALL_WILL_BYTES as usize {
-                        return Err(Fault::new(
-                            Code::UNAVAILABLE,
-                            "a node has an alarm, and the will is large",
-                        )
-                        .into());
-                    }
-                    self.client.will = Some(RoutingKey::from(&*will.routing_key));
-                }
-                if connecting.is_foreign {
-                    self.check_queue(&session_queue(&self.client.id, Qos::AtLeastOnce))?;
-                }
-                let found = self.find_queues()?;
-                let settings = Arc::clone(&self.settings);
-                mqtt::Connect {
-                    client_id: (&self.client.id).into(),
-                    clean_start: self.client.clean_start,
-                    expiry_s: self.client.expiry_s,
-                    will_delay_s: connecting
-                        .will
-                        .as_ref()
-                        .and_then(|will| will.properties.will_delay_s)
-                        .unwrap_or(0),
-                    is_forced: self.session.now_ms() >= progress.began_ms + TAKEOVER_MS,
-                    found,
-                    is_powerless: self.is_powerless()?,
-                    will_lease: will.as_ref().map(|_| WillLease {
-                        exchange: settings.exchange.clone(),
-                        escapes: settings.topics == Mapping::Exact,
-                        ..WillLease::default()
-                    }),
-                    // The session fills it in, and the rest of the lease.
-                    user: 0,
-                    may_replace: connecting.is_foreign,
-                    limits: Some(limits(&settings)),
-                }
-            }
+            None => self.new_attempt(connecting, will.as_ref(), progress)?,
         };
         self.store = store.group;
         connecting.attempt = Some(attempt.clone());
-        match self.ask(
-            (store.group, Question::Connect(attempt)),
+
+        let answer = self.ask(
+            store.group,
+            QueueRequest::Connect(attempt),
             will.as_ref(),
             progress,
-        )? {
-            Answer::Connected(connected) => Ok(connected),
-            full if full == Status::Full.into() => {
-                let text =
-                    format!("the virtual host has mqtt.sessions_max sessions, or {SESSIONS_FULL}");
-                Err(Fault::new(Code::QUOTA_EXCEEDED, text).into())
-            }
-            full if full == Status::NoRoomForWill.into() => {
-                let text = "the wills have reached mqtt.retained_bytes_max, mqtt.user_bytes_max, mqtt.user_memory_max or \
-                            limits.client_memory_max";
-                Err(Fault::new(Code::QUOTA_EXCEEDED, text).into())
-            }
-            other => {
-                connecting.is_foreign |= other == Status::Foreign.into();
-                connecting.attempt = None;
-                Err(self.pause(progress))
-            }
+        )?;
+        if let Answer::Connected(connected) = answer {
+            return Ok(connected);
         }
+        if answer == Status::Full.into() {
+            let text =
+                format!("the virtual host has mqtt.sessions_max sessions, or {SESSIONS_FULL}");
+            return Err(Fault::new(Code::QUOTA_EXCEEDED, text).into());
+        }
+        if answer == Status::NoRoomForWill.into() {
+            let text = "the wills have reached mqtt.retained_bytes_max, mqtt.user_bytes_max, \
+                        mqtt.user_memory_max or limits.client_memory_max";
+            return Err(Fault::new(Code::QUOTA_EXCEEDED, text).into());
+        }
+
+        // The previous owner has yet to end, or the next attempt needs further permissions.
+        if answer == Status::Foreign.into() {
+            connecting.is_foreign = true;
+        }
+        connecting.attempt = None;
+        Err(self.pause(progress))
+    }
+
+    /// Checks the permissions for a CONNECT, and builds the request for the store.
+    fn new_attempt(
+        &mut self,
+        connecting: &Connecting,
+        will: Option<&Message<'_>>,
+        progress: &Progress,
+    ) -> Result<mqtt::Connect, Stop> {
+        if let Some(will) = will {
+            self.accept_will(will)?;
+        }
+        if connecting.is_foreign {
+            self.check_queue(&session_queue(&self.client.id, Qos::AtLeastOnce))?;
+        }
+        let found = self.find_queues()?;
+        let is_forced = self.session.now_ms() >= progress.began_ms + TAKEOVER_MS;
+        let is_powerless = self.is_powerless()?;
+
+        let settings = self.settings();
+        let will_delay_s = connecting
+            .will
+            .as_ref()
+            .and_then(|will| will.properties.will_delay_s);
+        let will_lease = will.is_some().then(|| WillLease {
+            exchange: settings.exchange.clone(),
+            escapes: settings.topics == Mapping::Exact,
+            ..WillLease::default()
+        });
+        Ok(mqtt::Connect {
+            client_id: (&self.client.id).into(),
+            clean_start: self.client.clean_start,
+            expiry_s: self.client.expiry_s,
+            will_delay_s: will_delay_s.unwrap_or(0),
+            is_forced,
+            found,
+            is_powerless,
+            will_lease,
+            // `Connection::call` fills in the user, and the rest of the lease.
+            user: 0,
+            may_replace: connecting.is_foreign,
+            limits: Some(store_limits(settings)),
+        })
+    }
+
+    /// Checks that the user may publish the will now, and remembers its routing key for reviews.
+    fn accept_will(&mut self, will: &Message<'_>) -> Result<(), Stop> {
+        self.session
+            .check(Need::Publish(&will.exchange, Some(&will.routing_key)))?;
+        if self.session.is_alarmed() && will.size() > SMALL_WILL_BYTES as usize {
+            let text = "a node has an alarm, and the will is large";
+            return Err(Fault::new(Code::UNAVAILABLE, text).into());
+        }
+        self.client.will = Some(RoutingKey::from(&*will.routing_key));
+        Ok(())
     }
 
     /// Whether the user may neither publish nor subscribe.
@@ -415,10 +468,12 @@ impl Connection {
         let exchange = self.settings().exchange.clone();
         let queues =
             [Qos::AtLeastOnce, Qos::AtMostOnce].map(|qos| session_queue(&self.client.id, qos));
-        for need in [Need::Publish(&exchange, None)]
-            .into_iter()
-            .chain(queues.iter().map(|it| Need::Queue(Access::Write, it)))
-        {
+        let needs = [
+            Need::Publish(&exchange, None),
+            Need::Queue(Access::Write, &queues[0]),
+            Need::Queue(Access::Write, &queues[1]),
+        ];
+        for need in needs {
             match self.session.check(need) {
                 Err(refusal) if refusal.reason == Reason::Undecided => return Err(refusal),
                 Err(refusal) if refusal.reason == Reason::AccessRefused => {}
@@ -433,12 +488,10 @@ impl Connection {
     fn find_queues(&mut self) -> Result<Vec<Hold>, Stop> {
         let catalog = self.session.catalog();
         let mut found = Vec::new();
-        for name in
-            [Qos::AtMostOnce, Qos::AtLeastOnce].map(|qos| session_queue(&self.client.id, qos))
-        {
-            if let Some(queue) = catalog
-                .queue(self.session.vhost(), &name)
-                .filter(|queue| queue.exclusive_owner.is_none())
+        for qos in [Qos::AtMostOnce, Qos::AtLeastOnce] {
+            let name = session_queue(&self.client.id, qos);
+            if let Some(queue) = catalog.queue(self.session.vhost(), &name)
+                && queue.exclusive_owner.is_none()
             {
                 self.check_queue(&name)?;
                 found.push(Hold {
@@ -454,7 +507,7 @@ impl Connection {
     /// Answers a CONNECT with an error. Before version 5, a malformed one has no answer.
     pub(super) fn refuse(&mut self, fault: &Fault) {
         // A client that is refused has no will.
-        self.tell_disconnect(false);
+        self.send_disconnect_request(WillFate::Cancel);
         let code = match fault.code {
             Code::MALFORMED | Code::PROTOCOL_ERROR | Code::INVALID_TOPIC
                 if self.client.version < Version::V5 =>
@@ -471,16 +524,17 @@ impl Connection {
         let connack = Packet::ConnAck {
             is_present: false,
             code,
-            properties: self.reason(fault),
+            properties: self.reason_properties(fault),
         };
         // The limit is 0 if CONNECT could not be read.
-        if !(1..connack.encoded_len(self.client.version))
-            .contains(&(self.client.packet_size_max as usize))
-        {
+        let size_max = self.client.packet_size_max as usize;
+        if size_max == 0 || connack.encoded_len(self.client.version) <= size_max {
             self.send(&connack);
         }
     }
 
+    /// Handles DISCONNECT, which may change the session's expiry, and cancels the will unless its
+    /// code says otherwise.
     pub(super) fn on_disconnect(
         &mut self,
         code: Code,
@@ -492,11 +546,17 @@ impl Connection {
                 "DISCONNECT has a Session Expiry Interval, and CONNECT had none",
             ));
         }
+
         let expiry_s = expiry_s.min(self.settings().session_expiry_max_s);
-        if std::mem::replace(&mut self.client.expiry_s, expiry_s) != expiry_s
-            || self.client.will.is_some()
-        {
-            self.tell_disconnect(code != Code::SUCCESS);
+        let has_new_expiry = expiry_s != self.client.expiry_s;
+        self.client.expiry_s = expiry_s;
+        if has_new_expiry || self.client.will.is_some() {
+            let will = if code == Code::SUCCESS {
+                WillFate::Cancel
+            } else {
+                WillFate::Keep
+            };
+            self.send_disconnect_request(will);
         }
         self.close();
         Ok(())
@@ -505,36 +565,43 @@ impl Connection {
     /// Cancels the will if its user has lost the permission for it since CONNECT, was deleted, or
     /// has a token that has expired. A lease that has lapsed counts only when the will is due.
     pub(super) fn review_will(&mut self) {
-        let (Some(key), exchange) = (self.client.will.clone(), self.settings().exchange.clone())
-        else {
+        let Some(key) = self.client.will.clone() else {
             return;
         };
+        let exchange = self.settings().exchange.clone();
         let has_ended = matches!(self.state, State::Ended | State::Refused(_));
-        if (has_ended && self.session.is_lapsed())
-            || self
-                .session
-                .review(Need::Publish(&exchange, Some(&key)))
-                .is_err()
-        {
+        let has_lapsed = has_ended && self.session.is_lapsed();
+        let need = Need::Publish(&exchange, Some(&key));
+        let is_forbidden = has_lapsed || self.session.review(need).is_err();
+        if is_forbidden {
             self.client.will = None;
-            self.tell_disconnect(false);
+            self.send_disconnect_request(WillFate::Cancel);
         }
     }
 
-    /// The store applies this before it hears of the session's end.
-    fn tell_disconnect(&mut self, keeps_will: bool) {
-        let request = Question::Disconnect(mqtt::Disconnect {
-            keeps_will,
+    /// Tells the store the session's expiry, and whether the will stays. The store applies this
+    /// before it hears of the connection's end.
+    fn send_disconnect_request(&mut self, will: WillFate) {
+        if self.store == 0 {
+            return;
+        }
+        let request = QueueRequest::Disconnect(mqtt::Disconnect {
+            keeps_will: will == WillFate::Keep,
             expiry_s: self.client.expiry_s,
         });
-        if self.store > 0 {
-            self.call(self.store, request, None, Expect::Nothing);
-        }
+        self.call(self.store, request, None, Expect::Nothing);
     }
 }
 
-/// What a store is told with each CONNECT.
-fn limits(settings: &Settings) -> mqtt::Limits {
+/// What becomes of a client's will when its connection ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WillFate {
+    Keep,
+    Cancel,
+}
+
+/// The limits that a store is told with each CONNECT.
+fn store_limits(settings: &Settings) -> mqtt::Limits {
     mqtt::Limits {
         sessions: settings.sessions_max,
         retained: settings.retained_max,

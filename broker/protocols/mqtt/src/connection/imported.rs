@@ -8,12 +8,16 @@ use warren_model::types::{Table, Value};
 
 use super::Connection;
 use super::job::{Progress, Stop};
+use super::subscribe::BindingChange;
 use crate::codec::{Options, Qos};
 use crate::wire::{self as mqtt, Filter, Hold, Subscription};
 
-/// Reads a binding's arguments. RabbitMQ has none before version 5, where the queue's name has the
-/// QoS.
-fn filter_of(bind: &Bind) -> Filter {
+/// A Subscription Identifier is a variable byte integer, so it is below this.
+const SUBSCRIPTION_ID_END: u32 = 1 << 28;
+
+/// The subscription that a binding of RabbitMQ stands for. Before version 5 the binding has no
+/// arguments, and the queue's name has the QoS.
+fn filter_from_binding(bind: &Bind) -> Filter {
     let arguments: Option<&Table> = bind
         .arguments
         .get("x-mqtt-subscription-opts")
@@ -24,7 +28,7 @@ fn filter_of(bind: &Bind) -> Filter {
             .unwrap_or_default()
     };
     let number = |name| u32::try_from(arguments?.get(name)?.as_i64()?).ok();
-    let of_queue = if bind.destination.name().ends_with('0') {
+    let queue_qos = if bind.destination.name().ends_with('0') {
         Qos::AtMostOnce
     } else {
         Qos::AtLeastOnce
@@ -32,33 +36,33 @@ fn filter_of(bind: &Bind) -> Filter {
     let options = Options {
         qos: number("qos")
             .and_then(|level| Qos::from_level(level.try_into().ok()?))
-            .unwrap_or(of_queue),
+            .unwrap_or(queue_qos),
         no_local: flag("no-local"),
         retain_as_published: flag("retain-as-published"),
-        // It is no new subscription.
-        retain_handling: 2,
+        // The subscription is not new, so it gets no retained messages.
+        retain_handling: Options::SEND_RETAINED_NEVER,
     };
-    // The identifier is a variable byte integer.
-    Subscription {
-        options,
-        id: number("id").filter(|id| *id < 1 << 28).unwrap_or(0),
-    }
-    .to_filter(&bind.routing_key)
+    let id = number("id")
+        .filter(|id| *id < SUBSCRIPTION_ID_END)
+        .unwrap_or(0);
+    Subscription { options, id }.to_filter(&bind.routing_key)
 }
 
 impl Connection {
     /// The bindings of these queues to MQTT's exchange.
-    pub(super) fn bindings<'a>(&mut self, holds: impl IntoIterator<Item = &'a Hold>) -> Vec<Bind> {
+    pub(super) fn bindings_of<'a>(
+        &mut self,
+        holds: impl IntoIterator<Item = &'a Hold>,
+    ) -> Vec<Bind> {
         let catalog = self.session.catalog();
         let mut found = Vec::new();
         for Hold { queue, .. } in holds {
             let queue = Destination::Queue(queue.as_str().into());
-            let bindings = catalog.bindings_to(self.session.vhost(), &queue);
-            found.extend(
-                bindings
-                    .filter(|it| *it.source == self.settings().exchange)
-                    .map(|binding| binding.to_bind()),
-            );
+            for binding in catalog.bindings_to(self.session.vhost(), &queue) {
+                if *binding.source == self.settings().exchange {
+                    found.push(binding.to_bind());
+                }
+            }
         }
         self.session.add_work(found.len());
         found
@@ -71,10 +75,10 @@ impl Connection {
         connected: &mut mqtt::Connected,
         progress: &mut Progress,
     ) -> Result<(), Stop> {
-        let mut bindings =
-            self.bindings(connected.holds.iter().filter(|hold| hold.filter.is_empty()));
+        let imported = connected.holds.iter().filter(|hold| hold.filter.is_empty());
+        let mut bindings = self.bindings_of(imported);
         if !progress.has_told_store && !bindings.is_empty() {
-            let added = Vec::from_iter(bindings.iter().map(filter_of));
+            let added = bindings.iter().map(filter_from_binding).collect();
             let wanted = mqtt::Subscribe {
                 exchange: self.settings().exchange.clone(),
                 added,
@@ -89,6 +93,6 @@ impl Connection {
         };
         // Each binding is a step of its own, which may have its requests.
         progress.requests = 0;
-        Err(self.change_binding(last, false, progress))
+        Err(self.change_binding(last, BindingChange::Unbind, progress))
     }
 }

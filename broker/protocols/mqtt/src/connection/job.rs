@@ -4,14 +4,15 @@
 //! and stops. After the answer it runs again from its beginning. So it also copes with all that
 //! other connections have changed meanwhile.
 
+use warren_cluster::GroupId;
 use warren_session::session::publish::Message;
 use warren_session::session::{Expect, Reason, Refusal, Request};
 
 use super::connect::Connecting;
 use super::subscribe::Filters;
-use super::{Connection, JOB, fault, taken_over};
+use super::{Connection, JOB, refusal_fault, taken_over};
 use crate::codec::{Code, Fault, Publish};
-use crate::wire::{Status, answer::Kind as Answer, request::Kind as Question};
+use crate::wire::{Status, answer::Kind as Answer, request::Kind as QueueRequest};
 
 /// The most requests for one step. More are only needed if something keeps undoing them.
 const REQUESTS_MAX: u8 = 32;
@@ -22,20 +23,22 @@ const PAUSE_MS_MAX: u64 = 200;
 /// A new client with more filters does not keep others from being let in until all are answered.
 const FEW_FILTERS: usize = 16;
 
+/// The packet that a connection is working on, and what it waits for.
 pub(super) struct Job {
     task: Task,
     pub(super) progress: Progress,
     awaits: Awaits,
-    /// Its estimated memory.
+    /// The job's estimated memory.
     pub(super) bytes: usize,
 }
 
+/// What a job has to do.
 pub(super) enum Task {
     Connect(Box<Connecting>),
     Subscribe(Filters),
     Unsubscribe(Filters),
-    /// It waits for the user's backend, for a queue's word that it has room, or for earlier
-    /// publishes.
+    /// A PUBLISH that waits for the user's backend, for a queue to confirm that it has room, or for
+    /// earlier publishes.
     Publish(Box<Publish>),
 }
 
@@ -43,6 +46,7 @@ pub(super) enum Task {
 #[derive(Default)]
 pub(super) struct Progress {
     pub(super) began_ms: u64,
+    /// How many requests to the session the step has made.
     pub(super) requests: u8,
     /// How far a list of checks has come: the number of a session's subscriptions, or the group id
     /// of a message's queue.
@@ -51,21 +55,31 @@ pub(super) struct Progress {
     pub(super) has_told_store: bool,
     /// Whether this connection has asked for the filter's binding.
     pub(super) has_bound: bool,
-    /// The last question to a queue, and its answer until that is taken.
-    asked: Option<(Question, Option<Answer>)>,
+    /// The last request to a queue, until the job has taken its answer.
+    last_call: Option<QueueCall>,
     /// Why the last request has failed.
     pub(super) failure: Option<Fault>,
 }
 
+/// A job's request to a queue.
+struct QueueCall {
+    request: QueueRequest,
+    /// `None` until the queue has answered.
+    answer: Option<Answer>,
+}
+
+/// What a job waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Awaits {
+    /// The answer to a request to the session or to a queue.
     Answer,
     /// The start of a consumer, which the session cannot do without.
     Consumer,
+    /// The decision of the user's backend about a permission.
     Decision,
     /// The store's answer to a lookup.
     Page,
-    /// In the session's milliseconds.
+    /// This time of the session's clock, in milliseconds.
     Time(u64),
 }
 
@@ -86,7 +100,7 @@ impl From<Refusal> for Stop {
         if refusal.reason == Reason::Undecided {
             Self::Wait(Awaits::Decision)
         } else {
-            Self::Fault(fault(refusal))
+            Self::Fault(refusal_fault(refusal))
         }
     }
 }
@@ -101,9 +115,12 @@ impl Progress {
 }
 
 impl Job {
-    /// Whether it has more filters than a device's first SUBSCRIBE usually has.
-    pub(super) fn is_long(&self) -> bool {
-        matches!(&self.task, Task::Subscribe(job) | Task::Unsubscribe(job) if job.filters.len() > FEW_FILTERS)
+    /// Whether the job has more filters than a device's first SUBSCRIBE usually has.
+    pub(super) fn has_many_filters(&self) -> bool {
+        match &self.task {
+            Task::Subscribe(job) | Task::Unsubscribe(job) => job.filters.len() > FEW_FILTERS,
+            Task::Connect(_) | Task::Publish(_) => false,
+        }
     }
 
     pub(super) fn is_subscribe(&self) -> bool {
@@ -116,7 +133,7 @@ impl Job {
 }
 
 impl Connection {
-    /// Makes this the job, which waits for something.
+    /// Makes `task` the connection's job, without running it. `bytes` is its estimated memory.
     pub(super) fn put_job(&mut self, task: Task, bytes: usize, awaits: Awaits) -> &mut Job {
         self.job.insert(Box::new(Job {
             task,
@@ -126,11 +143,13 @@ impl Connection {
         }))
     }
 
+    /// Makes `task` the connection's job, and runs it until it has to wait.
     pub(super) fn start_job(&mut self, task: Task, bytes: usize) -> Result<(), Fault> {
         self.put_job(task, bytes, Awaits::Answer);
         self.continue_job()
     }
 
+    /// Runs the job's function from its beginning, and keeps the job if it has to wait again.
     fn continue_job(&mut self) -> Result<(), Fault> {
         let Some(mut job) = self.job.take() else {
             return Ok(());
@@ -152,6 +171,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Continues the job with the session's answer to its request.
     pub(super) fn on_answered(&mut self, result: Result<(), Refusal>) -> Result<(), Fault> {
         let Some(job) = &mut self.job else {
             return Ok(());
@@ -162,25 +182,24 @@ impl Connection {
             (Err(refusal), Awaits::Consumer) if refusal.reason == Reason::NotFound => {
                 return Err(Fault::new(Code::UNAVAILABLE, refusal.text));
             }
-            (Err(refusal), Awaits::Consumer) => return Err(fault(refusal)),
-            (result, _) => job.progress.failure = result.err().map(fault),
+            (Err(refusal), Awaits::Consumer) => return Err(refusal_fault(refusal)),
+            (result, _) => job.progress.failure = result.err().map(refusal_fault),
         }
         self.continue_job()
     }
 
+    /// Continues the job with a queue's answer to its request.
     pub(super) fn on_replied(&mut self, answer: Answer) -> Result<(), Fault> {
-        if let Some((_, slot)) = self
-            .job
-            .as_mut()
-            .and_then(|job| job.progress.asked.as_mut())
+        if let Some(job) = &mut self.job
+            && let Some(call) = &mut job.progress.last_call
         {
-            *slot = Some(answer);
+            call.answer = Some(answer);
         }
         self.continue_job()
     }
 
-    /// Continues the job if it waits for this.
-    pub(super) fn on_arrived(&mut self, awaited: Awaits) -> Result<(), Fault> {
+    /// Continues the job if it waits for `awaited`, which has arrived.
+    pub(super) fn continue_job_awaiting(&mut self, awaited: Awaits) -> Result<(), Fault> {
         if self.job.as_ref().is_some_and(|job| job.awaits == awaited) {
             self.continue_job()
         } else {
@@ -188,6 +207,7 @@ impl Connection {
         }
     }
 
+    /// When the job has to run again, if it waits for a time.
     pub(super) fn job_due_ms(&self) -> Option<u64> {
         if let Awaits::Time(due_ms) = self.job.as_ref()?.awaits {
             Some(due_ms)
@@ -205,18 +225,23 @@ impl Connection {
         if pauses { self.continue_job() } else { Ok(()) }
     }
 
+    /// Whether the job waits for a time that has come.
+    pub(super) fn is_job_due(&self) -> bool {
+        self.job_due_ms()
+            .is_some_and(|due_ms| due_ms <= self.session.now_ms())
+    }
+
+    /// Continues the job if its time has come, and the turn has room for more work.
     pub(super) fn continue_due_job(&mut self) -> Result<(), Fault> {
-        let is_due = self
-            .job_due_ms()
-            .is_some_and(|due_ms| due_ms <= self.session.now_ms());
-        if is_due && self.session.may_work() {
+        if self.is_job_due() && self.session.may_work() {
             self.continue_job()
         } else {
             Ok(())
         }
     }
 
-    /// Starts a request to the session.
+    /// Starts a request to the session, and returns the [`Stop`] by which the job waits for the
+    /// answer. Fails the job if its step has made too many requests.
     pub(super) fn request(&mut self, request: Request<'_>, progress: &mut Progress) -> Stop {
         progress.requests += 1;
         if progress.requests > REQUESTS_MAX {
@@ -230,29 +255,36 @@ impl Connection {
         Stop::Wait(Awaits::Answer)
     }
 
-    /// Returns a queue's answer if this question was the last one, and asks it otherwise.
+    /// Returns the queue's answer if the job has made this very request last, and it is answered.
+    /// Otherwise sends the request, and stops the job until the answer is there.
     pub(super) fn ask(
         &mut self,
-        (group, question): (u64, Question),
+        group: GroupId,
+        request: QueueRequest,
         message: Option<&Message<'_>>,
         progress: &mut Progress,
     ) -> Result<Answer, Stop> {
-        if let Some((asked, Some(answer))) = progress.asked.take()
-            && asked == question
+        let last_call = progress.last_call.take();
+        if let Some(call) = last_call
+            && call.request == request
+            && let Some(answer) = call.answer
         {
-            return if answer == Status::Ousted.into() {
-                Err(taken_over().into())
-            } else {
-                Ok(answer)
-            };
+            if answer == Status::Ousted.into() {
+                return Err(taken_over().into());
+            }
+            return Ok(answer);
         }
-        progress.asked = Some((question.clone(), None));
-        self.call(group, question, message, Expect::Reply(JOB));
+
+        progress.last_call = Some(QueueCall {
+            request: request.clone(),
+            answer: None,
+        });
+        self.call(group, request, message, Expect::Reply(JOB));
         Err(Stop::Wait(Awaits::Answer))
     }
 
-    /// Has the job run again after half of the time that its step has taken, unless that is too
-    /// long.
+    /// Makes the job run again after a back-off: half of the time that its step has taken so far.
+    /// Fails the job once the step has taken as long as a publish may.
     pub(super) fn pause(&self, progress: &Progress) -> Stop {
         let now_ms = self.session.now_ms();
         let waited_ms = now_ms - progress.began_ms;

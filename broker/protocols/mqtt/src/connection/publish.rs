@@ -12,21 +12,32 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use warren_cluster::GroupId;
 use warren_model::mqtt::message::Incoming;
 use warren_session::session::publish::Message;
 use warren_session::session::{Confirm, Expect, NackCause, Reason, Refusal};
 
+use super::deliver::TEXT_BYTES;
 use super::job::{Progress, Stop, Task};
 use super::{Connection, protocol_error};
 use crate::codec::{Code, Fault, Packet, Publish, Qos, Version, kind};
 use crate::names::RECEIVE_MAX;
-use crate::wire::{Connected, Forward, Forwarded, Status, request::Kind as Question};
+use crate::wire::{Connected, Forward, Forwarded, Status, request::Kind as QueueRequest};
 
-/// After so many publishes that have only followed others through the store, the next one waits up
-/// to this long for all to arrive, so that a steady publisher gets back to the direct way.
+/// After this many publishes that have gone through the store only to keep their order, the next
+/// one waits for all to arrive. So a steady publisher gets back to the direct path.
 const FOLLOWERS_MAX: u16 = 256;
+
+/// The longest time for which a publish waits to get back to the direct path.
 const DRAIN_MS: u64 = 100;
 
+/// The estimated memory of a packet id that waits for PUBREL.
+const PACKET_ID_BYTES: usize = 8;
+
+/// Looking through this many pending acknowledgements counts as one step of a turn's work.
+const ACKS_PER_STEP: usize = 16;
+
+/// The state of a connection's incoming publishes.
 #[derive(Default)]
 pub(super) struct Publishes {
     /// The acknowledgements that the client waits for, the oldest first.
@@ -35,8 +46,9 @@ pub(super) struct Publishes {
     last_tag: u64,
     /// The packet ids of the publishes with QoS 2 that wait for PUBREL.
     unreleased: BTreeSet<u16>,
-    /// The number of the last forwarded publish, and what the store has last said of those.
+    /// The number of the last forwarded publish.
     last_forward: u64,
+    /// What the store has last said about the forwarded publishes.
     forwarded: Forwarded,
     /// How many publishes in a row were only forwarded to keep their order.
     followers: u16,
@@ -48,76 +60,109 @@ pub(super) struct Publishes {
     aliases: Vec<String>,
 }
 
+/// The path that a publish takes to its queues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Path {
+    Direct,
+    ThroughStore,
+}
+
+/// A PUBACK, PUBREC or PUBCOMP that the client has yet to get.
 struct Ack {
     /// The packet type.
     kind: u8,
     id: u16,
     code: Code,
-    /// The sequence number whose confirm it waits for. If it waits for none, the channel's last one
-    /// before it.
+    /// The sequence number whose confirm the acknowledgement waits for. If it waits for none, the
+    /// channel's last sequence number before it.
     tag: u64,
+    /// Whether the acknowledgement only waits for earlier ones.
     is_due: bool,
     awaits_confirm: bool,
 }
 
 impl Publishes {
+    /// Takes over what the store knows of the publishes of the session's earlier connections.
     pub(super) fn resume(&mut self, connected: &Connected) {
         self.unreleased = connected.unreleased.iter().map(|id| *id as u16).collect();
-        self.take_forwarded(connected.forwarded.unwrap_or_default());
+        self.update_forward_progress(connected.forwarded.unwrap_or_default());
     }
 
-    /// Notices from two leaders may come in any order.
-    fn take_forwarded(&mut self, new: Forwarded) {
-        if new.number > self.forwarded.number
-            || (new.number == self.forwarded.number && new.left < self.forwarded.left)
-        {
+    /// Records how far the forwarded publishes have come, unless the notice is outdated. Notices
+    /// from two leaders may come in any order.
+    fn update_forward_progress(&mut self, new: Forwarded) {
+        let old = self.forwarded;
+        let is_newer = new.number > old.number || (new.number == old.number && new.left < old.left);
+        if is_newer {
             self.forwarded = new;
             self.last_forward = self.last_forward.max(new.number);
         }
     }
 
     /// How many forwarded publishes may not have reached all their queues.
-    fn on_their_way(&self) -> u64 {
+    fn forwards_in_flight(&self) -> u64 {
         self.last_forward - self.forwarded.number + u64::from(self.forwarded.left)
     }
 
+    /// How many acknowledgements the client waits for.
     pub(super) fn unconfirmed(&self) -> usize {
         self.acks.len()
     }
 
+    /// The estimated memory, in bytes.
     pub(super) fn memory(&self) -> usize {
         self.acks.capacity() * size_of::<Ack>()
-            + 8 * self.unreleased.len()
-            + 512 * self.aliases.len()
+            + PACKET_ID_BYTES * self.unreleased.len()
+            + TEXT_BYTES * self.aliases.len()
     }
 
-    fn push(&mut self, kind: u8, id: u16, code: Code, awaits_confirm: bool) {
-        self.last_tag += u64::from(awaits_confirm);
+    /// Queues an acknowledgement that waits for the confirm of the channel's next sequence number.
+    fn push_unconfirmed(&mut self, kind: u8, id: u16, code: Code) {
+        self.last_tag += 1;
         self.acks.push_back(Ack {
             kind,
             id,
             code,
             tag: self.last_tag,
-            is_due: !awaits_confirm,
-            awaits_confirm,
+            is_due: false,
+            awaits_confirm: true,
         });
     }
 
-    /// Takes the confirm for the sequence numbers from `first` to `last`.
+    /// Queues an acknowledgement that only waits for the earlier ones.
+    fn push_due(&mut self, kind: u8, id: u16, code: Code) {
+        self.acks.push_back(Ack {
+            kind,
+            id,
+            code,
+            tag: self.last_tag,
+            is_due: true,
+            awaits_confirm: false,
+        });
+    }
+
+    /// Makes the acknowledgements for the sequence numbers from `first` to `last` due. An error
+    /// code replaces theirs.
     fn confirm(&mut self, first: u64, last: u64, code: Code) {
         let from = self.acks.partition_point(|ack| ack.tag < first);
-        for ack in self
-            .acks
-            .range_mut(from..)
-            .take_while(|ack| ack.tag <= last)
-            .filter(|ack| !ack.is_due)
-        {
-            (ack.is_due, ack.code) = (true, if code.is_error() { code } else { ack.code });
+        for ack in self.acks.range_mut(from..) {
+            if ack.tag > last {
+                break;
+            }
+            if ack.is_due {
+                continue;
+            }
+            ack.is_due = true;
+            if code.is_error() {
+                ack.code = code;
+            }
         }
     }
 }
 
 impl Connection {
+    /// Handles a PUBLISH: recognizes a repeat, and otherwise publishes it, as a job if it has to
+    /// wait.
     pub(super) fn on_publish(&mut self, mut publish: Publish) -> Result<(), Fault> {
         if !publish.properties.subscription_ids.is_empty() {
             return Err(protocol_error(
@@ -130,7 +175,7 @@ impl Connection {
         } = &self.publishes;
         match publish.qos {
             Qos::AtLeastOnce if publish.dup && acks.iter().any(|ack| ack.id == publish.id) => {
-                self.session.add_work(acks.len() / 16);
+                self.session.add_work(acks.len() / ACKS_PER_STEP);
                 return Ok(());
             }
             Qos::ExactlyOnce if unreleased.contains(&publish.id) => {
@@ -157,23 +202,27 @@ impl Connection {
                     *slice = Bytes::copy_from_slice(slice);
                 }
                 let bytes = publish.encoded_len(Version::V5);
-                self.put_job(Task::Publish(Box::new(publish)), bytes, awaits)
-                    .progress = progress;
+                let job = self.put_job(Task::Publish(Box::new(publish)), bytes, awaits);
+                job.progress = progress;
             }
         }
         Ok(())
     }
 
+    /// Takes the store's notice of how far the forwarded publishes have come.
     pub(super) fn on_forwarded(&mut self, forwarded: Forwarded) -> Result<(), Fault> {
-        self.publishes.take_forwarded(forwarded);
+        self.publishes.update_forward_progress(forwarded);
         self.wake_publish()
     }
 
+    /// Lets a waiting publish go on without regard to its order, because DISCONNECT follows it.
     pub(super) fn hurry_publish(&mut self) -> Result<(), Fault> {
         self.publishes.is_hurried = true;
         self.wake_publish()
     }
 
+    /// Sets the topic alias that a publish defines, or fills in the topic of the alias that it
+    /// uses.
     fn resolve_alias(&mut self, publish: &mut Publish) -> Result<(), Fault> {
         let Some(alias) = publish.properties.topic_alias else {
             return Ok(());
@@ -186,20 +235,23 @@ impl Connection {
                 format!("the topic alias {alias} is not from 1 to {max}"),
             ));
         }
+
         aliases.resize(aliases.len().max(alias.into()), String::new());
-        match (&mut aliases[usize::from(alias) - 1], &mut publish.topic) {
-            (known, topic) if !topic.is_empty() => known.clone_from(topic),
-            (known, topic) if !known.is_empty() => topic.clone_from(known),
-            _ => {
-                return Err(protocol_error(format!(
-                    "the topic alias {alias} is not set"
-                )));
-            }
+        let aliased_topic = &mut aliases[usize::from(alias) - 1];
+        if !publish.topic.is_empty() {
+            aliased_topic.clone_from(&publish.topic);
+        } else if !aliased_topic.is_empty() {
+            publish.topic.clone_from(aliased_topic);
+        } else {
+            return Err(protocol_error(format!(
+                "the topic alias {alias} is not set"
+            )));
         }
         Ok(())
     }
 
-    /// The message of a publish or a will. See [`Incoming::received_ms`].
+    /// Converts a publish or a will to the broker's message. `received_ms` becomes
+    /// [`Incoming::received_ms`]. Fails if the topic or the payload is too long.
     pub(super) fn to_message<'a>(
         &self,
         publish: &'a Publish,
@@ -244,47 +296,51 @@ impl Connection {
         })
     }
 
+    /// The time from which a publish's Message Expiry Interval counts; 0 if it has none.
     fn received_ms(&self, publish: &Publish) -> u64 {
-        publish
-            .properties
-            .message_expiry_s
-            .map_or(0, |_| (self.session.limits().agreed_ms)())
+        if publish.properties.message_expiry_s.is_some() {
+            (self.session.limits().agreed_ms)()
+        } else {
+            0
+        }
     }
 
-    /// Whether the publish goes through the store. Waits until it can without overtaking another
-    /// one.
-    fn is_forwarded(&mut self, publish: &Publish, progress: &Progress) -> Result<bool, Stop> {
+    /// Decides whether a publish goes through the store. Pauses the job until the publish can take
+    /// its path without overtaking another one.
+    fn choose_path(&mut self, publish: &Publish, progress: &Progress) -> Result<Path, Stop> {
         let needs_store =
             publish.retain || (publish.qos == Qos::ExactlyOnce && self.client.is_persistent);
-        let on_their_way = self.publishes.on_their_way();
-        let Publishes {
-            followers,
-            has_direct,
-            is_hurried,
-            ..
-        } = &mut self.publishes;
-        if !needs_store && on_their_way == 0 {
-            *followers = 0;
-            *has_direct = true;
-            return Ok(false);
+        let publishes = &mut self.publishes;
+        let in_flight = publishes.forwards_in_flight();
+        if !needs_store && in_flight == 0 {
+            publishes.followers = 0;
+            publishes.has_direct = true;
+            return Ok(Path::Direct);
         }
+
         // The store gets both kinds in one order, and a shared subscription has none.
         let sources = &self.subscriptions.sources;
         let is_excepted =
             |group| group == self.store || sources.iter().any(|source| source.hold.group == group);
-        *has_direct = *has_direct && !self.session.is_applied_except(is_excepted);
-        let drains = !needs_store
-            && *followers >= FOLLOWERS_MAX
+        if publishes.has_direct && self.session.is_applied_except(is_excepted) {
+            publishes.has_direct = false;
+        }
+
+        let has_many_followers = publishes.followers >= FOLLOWERS_MAX;
+        let is_draining = !needs_store
+            && has_many_followers
             && self.session.now_ms() < progress.began_ms + DRAIN_MS;
-        if (*has_direct || drains || on_their_way >= RECEIVE_MAX.into()) && !*is_hurried {
+        let must_wait = publishes.has_direct || is_draining || in_flight >= RECEIVE_MAX.into();
+        if must_wait && !publishes.is_hurried {
             return Err(self.pause(progress));
         }
-        *followers = if needs_store || *followers >= FOLLOWERS_MAX {
-            0
+
+        if needs_store || has_many_followers {
+            publishes.followers = 0;
         } else {
-            *followers + 1
-        };
-        Ok(true)
+            publishes.followers += 1;
+        }
+        Ok(Path::ThroughStore)
     }
 
     /// The code for a publish that the session has refused, if the connection goes on.
@@ -310,23 +366,25 @@ impl Connection {
             kind::PUBREC
         };
         let message = self.to_message(publish, self.received_ms(publish))?;
-        let is_routed = if self.is_forwarded(publish, progress)? {
-            let limited = self.session.limited_queues(&message);
-            let groups = limited
-                .iter()
-                .flatten()
-                .flatten()
-                .filter(|_| !message.is_settled);
-            if !self.have_room(groups.copied(), publish, progress)? {
-                return Ok(self.refuse_publish(kind, publish.id)?);
-            }
-            limited.map(|limited| {
-                self.forward(publish, &message);
-                limited.is_some()
-            })
-        } else {
-            self.session.publish(self.channel, &message, None)
+        let is_routed = match self.choose_path(publish, progress)? {
+            Path::Direct => self.session.publish(self.channel, &message, None),
+            Path::ThroughStore => match self.session.limited_queues(&message) {
+                Ok(limited_queues) => {
+                    if !message.is_settled
+                        && let Some(groups) = &limited_queues
+                        && !self.queues_have_room(groups.iter().copied(), publish, progress)?
+                    {
+                        self.refuse_publish(kind, publish.id)?;
+                        return Ok(());
+                    }
+                    self.forward(publish, &message);
+                    // The list is `None` if no queue gets the message.
+                    Ok(limited_queues.is_some())
+                }
+                Err(refusal) => Err(refusal),
+            },
         };
+
         let code = match is_routed {
             // Subscribers that do not exist are no news with QoS 2, and some clients take any code
             // for an error.
@@ -338,19 +396,22 @@ impl Connection {
             return Ok(());
         }
         if code.is_error() {
-            return Ok(self.acknowledge(kind, publish.id, code)?);
+            self.acknowledge(kind, publish.id, code)?;
+            return Ok(());
         }
-        self.publishes
-            .unreleased
-            .extend((kind == kind::PUBREC).then_some(publish.id));
-        self.publishes.push(kind, publish.id, code, true);
+
+        if kind == kind::PUBREC {
+            self.publishes.unreleased.insert(publish.id);
+        }
+        self.publishes.push_unconfirmed(kind, publish.id, code);
         Ok(())
     }
 
+    /// Sends a publish to the store, which passes it on to the other queues.
     fn forward(&mut self, publish: &Publish, message: &Message<'_>) {
         let keeps_id = publish.qos == Qos::ExactlyOnce && self.client.is_persistent;
         self.publishes.last_forward += 1;
-        let request = Question::Forward(Forward {
+        let request = QueueRequest::Forward(Forward {
             number: self.publishes.last_forward,
             packet_id: if keeps_id { publish.id.into() } else { 0 },
             is_repeated: self.client.version < Version::V5 && !message.is_settled,
@@ -359,21 +420,21 @@ impl Connection {
             .forward(self.channel, self.store, &request.to_bytes(), message);
     }
 
-    /// Asks these queues one after the other. They cannot refuse the message once the store has
-    /// confirmed it.
-    fn have_room(
+    /// Whether all these queues, given in ascending order, have room for the publish. They are
+    /// asked one after the other, because they cannot refuse it once the store has confirmed it.
+    fn queues_have_room(
         &mut self,
-        mut groups: impl Iterator<Item = u64>,
+        groups: impl Iterator<Item = GroupId>,
         publish: &Publish,
         progress: &mut Progress,
     ) -> Result<bool, Stop> {
-        while let Some(group) = groups.find(|group| *group > progress.checked) {
-            if self.ask(
-                (group, Question::Room(publish.payload.len() as u32)),
-                None,
-                progress,
-            )? == Status::Full.into()
-            {
+        for group in groups {
+            if group <= progress.checked {
+                continue;
+            }
+            let request = QueueRequest::Room(publish.payload.len() as u32);
+            let answer = self.ask(group, request, None, progress)?;
+            if answer == Status::Full.into() {
                 return Ok(false);
             }
             progress.checked = group;
@@ -381,7 +442,8 @@ impl Connection {
         Ok(true)
     }
 
-    /// An older client cannot be told, and no later publish may pass the one that it will repeat.
+    /// Refuses a publish for which a queue has no room. Before version 5 that ends the connection:
+    /// the client cannot be told, and no later publish may pass the one that it will repeat.
     fn refuse_publish(&mut self, kind: u8, id: u16) -> Result<(), Fault> {
         if self.client.version < Version::V5 {
             return Err(Fault::new(
@@ -392,28 +454,33 @@ impl Connection {
         self.acknowledge(kind, id, Code::QUOTA_EXCEEDED)
     }
 
+    /// Handles PUBREL. For a persistent session, PUBCOMP waits until the store has released the
+    /// packet id.
     pub(super) fn on_pubrel(&mut self, id: u16) -> Result<(), Fault> {
+        let was_unreleased = self.publishes.unreleased.remove(&id);
         // An unknown id is that of a repeat after a reconnect. Some clients would take the code for
         // it as an error.
-        if !self.publishes.unreleased.remove(&id) || !self.client.is_persistent {
+        if !was_unreleased || !self.client.is_persistent {
             return self.acknowledge(kind::PUBCOMP, id, Code::SUCCESS);
         }
         self.call(
             self.store,
-            Question::Release(id.into()),
+            QueueRequest::Release(id.into()),
             None,
             Expect::Confirm,
         );
-        self.publishes.push(kind::PUBCOMP, id, Code::SUCCESS, true);
+        self.publishes
+            .push_unconfirmed(kind::PUBCOMP, id, Code::SUCCESS);
         Ok(())
     }
 
     /// Sends an acknowledgement that only waits for the earlier ones.
     fn acknowledge(&mut self, kind: u8, id: u16, code: Code) -> Result<(), Fault> {
-        self.publishes.push(kind, id, code, false);
+        self.publishes.push_due(kind, id, code);
         self.send_acks()
     }
 
+    /// Takes the channel's confirms, and sends the acknowledgements that they make due.
     pub(super) fn on_confirms(&mut self) -> Result<(), Fault> {
         let mut confirms = Vec::new();
         self.session.take_confirms(self.channel, &mut confirms);
@@ -443,40 +510,38 @@ impl Connection {
         self.send_acks()
     }
 
+    /// Sends the acknowledgements that are due, up to the first one that is not.
     fn send_acks(&mut self) -> Result<(), Fault> {
-        while let Some(Ack {
-            kind,
-            id,
-            code,
-            awaits_confirm,
-            ..
-        }) = self.publishes.acks.pop_front_if(|ack| ack.is_due)
-        {
-            if awaits_confirm && code.is_error() {
-                // The client must repeat the packet after a reconnect if it cannot be told, or if
-                // the store may have it.
-                let may_be_stored =
-                    kind == kind::PUBCOMP || (kind == kind::PUBREC && code != Code::QUOTA_EXCEEDED);
-                if self.client.version < Version::V5 || (may_be_stored && self.client.is_persistent)
-                {
-                    return Err(Fault::new(
-                        code,
-                        format!(
-                            "the packet with the id {id} was not taken: a queue or a session is \
-                             full or unavailable, or retained messages have reached a limit, such \
-                             as mqtt.retained_max or mqtt.user_bytes_max"
-                        ),
-                    ));
-                }
-                if kind == kind::PUBREC {
-                    self.publishes.unreleased.remove(&id);
-                }
+        while let Some(ack) = self.publishes.acks.pop_front_if(|ack| ack.is_due) {
+            if ack.awaits_confirm && ack.code.is_error() {
+                self.on_nacked(&ack)?;
             }
-            self.send(&match kind {
-                kind::PUBACK => Packet::PubAck(id, code),
-                kind::PUBREC => Packet::PubRec(id, code),
-                _ => Packet::PubComp(id, code),
-            });
+            let packet = match ack.kind {
+                kind::PUBACK => Packet::PubAck(ack.id, ack.code),
+                kind::PUBREC => Packet::PubRec(ack.id, ack.code),
+                _ => Packet::PubComp(ack.id, ack.code),
+            };
+            self.send(&packet);
+        }
+        Ok(())
+    }
+
+    /// Handles a packet that a queue has not confirmed. Ends the connection if the client has to
+    /// repeat the packet after a reconnect: because it cannot be told, or the store may have it.
+    fn on_nacked(&mut self, ack: &Ack) -> Result<(), Fault> {
+        let Ack { kind, id, code, .. } = *ack;
+        let may_be_stored =
+            kind == kind::PUBCOMP || (kind == kind::PUBREC && code != Code::QUOTA_EXCEEDED);
+        if self.client.version < Version::V5 || (may_be_stored && self.client.is_persistent) {
+            let text = format!(
+                "the packet with the id {id} was not taken: a queue or a session is full or \
+                 unavailable, or retained messages have reached a limit, such as \
+                 mqtt.retained_max or mqtt.user_bytes_max"
+            );
+            return Err(Fault::new(code, text));
+        }
+        if kind == kind::PUBREC {
+            self.publishes.unreleased.remove(&id);
         }
         Ok(())
     }

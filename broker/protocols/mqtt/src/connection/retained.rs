@@ -13,16 +13,20 @@ use warren_session::session::Expect;
 use super::deliver::{TEXT_BYTES, WAITING_BYTES, Waiting};
 use super::job::{Awaits, Stop};
 use super::{Connection, LOOKUP};
-use crate::wire::{self as mqtt, Found, PagePart, Subscription, request::Kind as Question};
+use crate::wire::{self as mqtt, Found, PagePart, Subscription, request::Kind as QueueRequest};
 
 /// The most filters of one request.
 const FILTERS_MAX: usize = 512;
 
+/// A bound for the numbers of a lookup's messages that no message is below.
+const BEFORE_ALL_MESSAGES: u64 = 1;
+
+/// The lookups of a clean session, and the retained messages that they have found.
 #[derive(Default)]
 pub(super) struct Retained {
-    /// While there are any, no other message is sent.
+    /// The lookups that are not finished. While there are any, no other message is sent.
     lookups: VecDeque<Lookup>,
-    /// The routing key at which the first one goes on.
+    /// The routing key at which the first lookup goes on.
     from: String,
     /// How many lookups there were when the store was asked; 0 unless its answer is awaited.
     asked: usize,
@@ -32,12 +36,13 @@ pub(super) struct Retained {
     pub(super) page: VecDeque<Waiting>,
 }
 
+/// The search for the retained messages of one new subscription.
 struct Lookup {
     key: RoutingKey,
     /// `None` if the subscription was replaced or has ended.
     subscription: Option<Subscription>,
-    /// See [`mqtt::Lookup::before`]. What is retained after the subscription has begun arrives as
-    /// any other message.
+    /// Only messages with a lower number are wanted; 0 until the store has named that number. What
+    /// is retained after the subscription has begun arrives as any other message.
     before: u64,
 }
 
@@ -46,6 +51,7 @@ impl Retained {
         self.lookups.is_empty() && self.page.is_empty()
     }
 
+    /// Whether nothing can be sent until the store has answered a lookup.
     pub(super) fn awaits_store(&self) -> bool {
         self.asked > 0 && self.page.is_empty()
     }
@@ -65,33 +71,40 @@ impl Retained {
 
     /// Ends the lookups of the subscriptions that are replaced or removed.
     pub(super) fn cancel_lookups(&mut self, is_ended: impl Fn(&str) -> bool) {
-        self.lookups
-            .iter_mut()
-            .filter(|lookup| is_ended(&lookup.key))
-            .for_each(|lookup| lookup.subscription = None);
+        for lookup in &mut self.lookups {
+            if is_ended(&lookup.key) {
+                lookup.subscription = None;
+            }
+        }
+
         // An answer that is awaited goes by the positions of the lookups, and `from` belongs to the
-        // first one.
-        let mut positions = 0..;
-        self.lookups
-            .retain(|it| positions.next() < Some(self.asked.max(1)) || it.subscription.is_some());
+        // first one. So those stay in the list.
+        let pinned = self.asked.max(1);
+        let mut position = 0;
+        self.lookups.retain(|lookup| {
+            let is_pinned = position < pinned;
+            position += 1;
+            is_pinned || lookup.subscription.is_some()
+        });
     }
 
-    /// A peer link may lose a part of a page, and a repeated lookup sends another one.
+    /// Collects a delivery of the page that the store is sending, if it is the next one. A peer
+    /// link may lose a part of a page, and a repeated lookup sends another page.
     pub(super) fn add_part(&mut self, delivery: &Delivery) {
-        let part = PagePart::of(delivery);
+        let part = PagePart::from_delivery(delivery);
         if part.position == 0 {
             self.parts.clear();
         }
-        if part.position as usize == self.parts.len()
-            && self
-                .parts
-                .iter()
-                .take(1)
-                .all(|(it, _)| it.index == part.index)
-        {
+
+        let is_next = part.position as usize == self.parts.len();
+        let is_same_page = self
+            .parts
+            .first()
+            .is_none_or(|(first, _)| first.index == part.index);
+        if is_next && is_same_page {
             // A slice would keep its whole log entry in memory.
-            self.parts
-                .push((part, Bytes::copy_from_slice(&delivery.payload)));
+            let payload = Bytes::copy_from_slice(&delivery.payload);
+            self.parts.push((part, payload));
         }
     }
 }
@@ -100,12 +113,8 @@ impl Connection {
     /// Makes a SUBACK wait until its lookups know their [ends](Lookup::before), or a later message
     /// could arrive twice.
     pub(super) fn await_lookups(&mut self) -> Result<(), Stop> {
-        if self
-            .retained
-            .lookups
-            .back()
-            .is_none_or(|last| last.before > 0)
-        {
+        let last = self.retained.lookups.back();
+        if last.is_none_or(|lookup| lookup.before > 0) {
             return Ok(());
         }
         if self.retained.asked == 0 {
@@ -116,31 +125,29 @@ impl Connection {
 
     /// Asks for the next page, or for an empty one while the last one is not sent.
     pub(super) fn ask_for_page(&mut self) {
-        let Retained {
-            lookups,
-            from,
-            asked,
-            page,
-            ..
-        } = &mut self.retained;
-        let wanted = lookups
-            .iter()
-            .take(if page.is_empty() { FILTERS_MAX } else { 0 });
-        // No message has a number below 1.
-        let (keys, before) = wanted
-            .map(|it| {
-                (
-                    String::from(&it.key),
-                    it.subscription.map_or(1, |_| it.before),
-                )
-            })
-            .unzip();
-        *asked = lookups.len();
-        let request = Question::Lookup(mqtt::Lookup {
-            keys,
-            before,
-            from: from.clone(),
-        });
+        let retained = &mut self.retained;
+        let filters_max = if retained.page.is_empty() {
+            FILTERS_MAX
+        } else {
+            0
+        };
+        let mut request = mqtt::Lookup {
+            from: retained.from.clone(),
+            ..mqtt::Lookup::default()
+        };
+        for lookup in retained.lookups.iter().take(filters_max) {
+            // A cancelled lookup keeps its position, and finds nothing.
+            let before = if lookup.subscription.is_some() {
+                lookup.before
+            } else {
+                BEFORE_ALL_MESSAGES
+            };
+            request.keys.push(String::from(&lookup.key));
+            request.before.push(before);
+        }
+
+        retained.asked = retained.lookups.len();
+        let request = QueueRequest::Lookup(request);
         self.call(self.store, request, None, Expect::Reply(LOOKUP));
     }
 
@@ -160,15 +167,15 @@ impl Connection {
         if parts.len() != found.count as usize {
             return;
         }
-        lookups
-            .iter_mut()
-            .take(asked)
-            .filter(|it| it.before == 0)
-            .for_each(|lookup| lookup.before = found.next_number);
+
+        for lookup in lookups.iter_mut().take(asked) {
+            if lookup.before == 0 {
+                lookup.before = found.next_number;
+            }
+        }
         for (part, payload) in parts {
-            if let Some(subscription) = lookups
-                .get(part.filter as usize)
-                .and_then(|lookup| lookup.subscription)
+            if let Some(lookup) = lookups.get(part.filter as usize)
+                && let Some(subscription) = lookup.subscription
             {
                 self.session.count_untaken(WAITING_BYTES + payload.len(), 0);
                 page.push_back(Waiting::Retained(payload, subscription));
@@ -179,6 +186,7 @@ impl Connection {
             *from = found.next;
         }
         if lookups.is_empty() {
+            // Frees the list's memory.
             *lookups = VecDeque::new();
         }
     }

@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use warren_cluster::GroupId;
 use warren_machines::metadata::{Access, Bind, Destination, Kind};
 use warren_model::mqtt::topic::Mapping;
 use warren_model::name::RoutingKey;
@@ -21,41 +22,57 @@ use warren_model::types::Table;
 use warren_proto::record::SessionId;
 use warren_session::session::consume::Consume;
 use warren_session::session::topology::NewQueue;
-use warren_session::session::{Need, Refusal, Request};
+use warren_session::session::{Need, Refusal, Request, Session};
 
+use super::Connection;
 use super::job::{Awaits, Progress, Stop, Task};
-use super::{Client, Connection};
 use crate::codec::{Code, Fault, Options, Packet, Qos, split_shared};
 use crate::names::{INBOX, session_queue, share_queue};
-use crate::wire::{self as mqtt, Hold, Status, Subscription, request::Kind as Question};
+use crate::wire::{self as mqtt, Hold, Status, Subscription, request::Kind as QueueRequest};
 
-/// The most subscriptions of a session, and the most shared ones.
+/// The most subscriptions of a session that are not shared.
 const SUBSCRIPTIONS_MAX: usize = 10_000;
+
+/// The most shared subscriptions of a session.
 const SHARES_MAX: usize = 64;
 
-/// The estimated memory of a subscription in the connection and the inbox, or of a filter in a job,
-/// without its text.
+/// The most bytes of a shared subscription's name.
+const SHARE_NAME_LEN_MAX: usize = 255;
+
+/// The estimated memory of a subscription in the connection and the inbox, without its text.
 const SUBSCRIPTION_BYTES: usize = 256;
+
+/// The estimated memory of a filter in a job, without its text.
 const FILTER_BYTES: usize = 64;
 
 /// The cost of a filter that needs no request, in steps of a turn's work.
 const FILTER_STEPS: usize = 50;
 
+/// What a client is told when the store's account for sessions is full.
 pub(super) const SESSIONS_FULL: &str =
     "the sessions have reached mqtt.user_memory_max or limits.client_memory_max";
 
+/// The subscriptions of a connection.
 #[derive(Default)]
 pub(super) struct Subscriptions {
-    /// Those that are not shared, by their binding keys.
+    /// The subscriptions that are not shared, by their binding keys.
     pub(super) by_key: BTreeMap<RoutingKey, Subscription>,
     /// The total length of these keys.
     key_bytes: usize,
     /// The queues that the session holds and consumes.
     pub(super) sources: Vec<Source>,
     /// The group id of the inbox; 0 until it is used.
-    pub(super) inbox: u64,
+    pub(super) inbox: GroupId,
 }
 
+/// Whether a binding is added or removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum BindingChange {
+    Bind,
+    Unbind,
+}
+
+/// A queue that the session holds and consumes: a shared subscription's, or an imported one.
 pub(super) struct Source {
     pub(super) hold: Hold,
     pub(super) consumer: u32,
@@ -68,14 +85,15 @@ pub(super) struct Filters {
     pub(super) filters: Vec<(String, Options)>,
     /// One for each filter that is done.
     codes: Vec<Code>,
-    /// What those that are not shared change, and their positions.
+    /// What the filters that are not shared change.
     changes: mqtt::Subscribe,
+    /// For each of `changes.added`, its position in `filters`.
     positions: Vec<usize>,
     /// Why the connection ends after the answer.
     fault: Option<Fault>,
 }
 
-/// A filter as the broker names its parts.
+/// A topic filter, with the binding key and the queue name that follow from it.
 struct Filter<'a> {
     text: &'a str,
     is_shared: bool,
@@ -85,9 +103,9 @@ struct Filter<'a> {
 }
 
 impl Source {
-    /// `None` unless the queue is that of a shared subscription.
+    /// The shared subscription that the queue belongs to; `None` for an imported queue.
     pub(super) fn shared(&self) -> Option<Subscription> {
-        shared_by(&self.hold)
+        shared_subscription(&self.hold)
     }
 
     /// The highest QoS of the queue's messages.
@@ -100,8 +118,12 @@ impl Source {
     }
 }
 
-fn shared_by(hold: &Hold) -> Option<Subscription> {
-    let options = Options::from_byte(hold.options as u8).filter(|_| !hold.filter.is_empty())?;
+/// The shared subscription that a hold is for; `None` for the hold on an imported queue.
+fn shared_subscription(hold: &Hold) -> Option<Subscription> {
+    if hold.filter.is_empty() {
+        return None;
+    }
+    let options = Options::from_byte(hold.options as u8)?;
     Some(Subscription {
         options,
         id: hold.subscription_id,
@@ -113,24 +135,40 @@ impl Subscriptions {
         self.by_key.is_empty() && self.sources.is_empty()
     }
 
+    /// The estimated memory, in bytes.
     pub(super) fn memory(&self) -> usize {
         self.by_key.len() * SUBSCRIPTION_BYTES + 2 * self.key_bytes
     }
 
-    /// Each filter with its highest QoS.
-    pub(super) fn describe(&self, topics: Mapping) -> Vec<(String, u8)> {
-        let own = self
-            .by_key
+    /// The queue that the consumer with this number reads.
+    pub(super) fn source_of(&self, consumer: u32) -> Option<&Source> {
+        self.sources
             .iter()
-            .map(|(key, known)| (topics.filter(key), known.options.qos as u8));
-        let shared = self
-            .sources
-            .iter()
-            .filter_map(|it| Some((it.hold.filter.clone(), it.shared()?.options.qos as u8)));
-        own.chain(shared).collect()
+            .find(|source| source.consumer == consumer)
     }
 
-    /// The highest QoS of those that are not shared.
+    /// The position in `sources` of the queue with this name.
+    fn source_position(&self, queue: &str) -> Option<usize> {
+        self.sources
+            .iter()
+            .position(|source| source.hold.queue == queue)
+    }
+
+    /// Lists each filter with its highest QoS, for operators.
+    pub(super) fn describe(&self, topics: Mapping) -> Vec<(String, u8)> {
+        let mut filters = Vec::new();
+        for (key, subscription) in &self.by_key {
+            filters.push((topics.filter(key), subscription.options.qos as u8));
+        }
+        for source in &self.sources {
+            if let Some(subscription) = source.shared() {
+                filters.push((source.hold.filter.clone(), subscription.options.qos as u8));
+            }
+        }
+        filters
+    }
+
+    /// The highest QoS of the subscriptions that are not shared.
     pub(super) fn qos_max(&self) -> Qos {
         self.by_key
             .values()
@@ -139,18 +177,25 @@ impl Subscriptions {
             .unwrap_or_default()
     }
 
-    /// Returns whether it is new.
+    /// Adds or replaces a subscription that is not shared. Returns whether its filter is new.
     pub(super) fn insert(&mut self, filter: &mqtt::Filter) -> bool {
         let is_new = self
             .by_key
-            .insert(filter.key.as_str().into(), Subscription::of(filter))
+            .insert(
+                filter.key.as_str().into(),
+                Subscription::from_filter(filter),
+            )
             .is_none();
-        self.key_bytes += if is_new { filter.key.len() } else { 0 };
+        if is_new {
+            self.key_bytes += filter.key.len();
+        }
         is_new
     }
 
     fn remove(&mut self, key: &str) {
-        self.key_bytes -= self.by_key.remove(key).map_or(0, |_| key.len());
+        if self.by_key.remove(key).is_some() {
+            self.key_bytes -= key.len();
+        }
     }
 }
 
@@ -158,22 +203,18 @@ impl Connection {
     pub(super) fn on_subscribe(
         &mut self,
         id: u16,
-        number: Option<u32>,
+        subscription_id: Option<u32>,
         filters: Vec<(String, Options)>,
     ) -> Result<(), Fault> {
-        let (filters, bytes) = Filters::new(id, number.unwrap_or(0), filters);
+        let filters = Filters::new(id, subscription_id.unwrap_or(0), filters);
+        let bytes = filters.memory();
         self.start_job(Task::Subscribe(filters), bytes)
     }
 
     pub(super) fn on_unsubscribe(&mut self, id: u16, filters: Vec<String>) -> Result<(), Fault> {
-        let (filters, bytes) = Filters::new(
-            id,
-            0,
-            filters
-                .into_iter()
-                .map(|text| (text, Options::default()))
-                .collect(),
-        );
+        let filters = filters.into_iter().map(|text| (text, Options::default()));
+        let filters = Filters::new(id, 0, filters.collect());
+        let bytes = filters.memory();
         self.start_job(Task::Unsubscribe(filters), bytes)
     }
 
@@ -187,35 +228,41 @@ impl Connection {
         self.for_each_filter(
             job,
             progress,
-            |connection, (filter, options), changes, progress| {
-                // A bridge must not get its own messages back, and has to retain on its side what
-                // is retained here.
-                let options = match connection.client.is_bridge {
-                    true => Options {
-                        no_local: !filter.is_shared,
-                        retain_as_published: true,
-                        ..options
-                    },
-                    false => options,
-                };
-                let subscription = Subscription { options, id };
-                connection.check_subscription(filter, changes.added.len())?;
-                if filter.is_shared {
-                    return connection
-                        .add_share(filter, subscription, progress)
-                        .map(|qos| Code(qos as u8));
-                }
-                changes.added.push(subscription.to_filter(&filter.key));
-                Ok(Code(options.qos as u8))
+            |connection, filter, options, changes, progress| {
+                connection.subscribe_filter(filter, Subscription { options, id }, changes, progress)
             },
         )?;
         self.change_subscriptions(job, progress)?;
         self.await_lookups()?;
-        self.send(&Packet::SubAck(
-            job.packet_id,
-            std::mem::take(&mut job.codes),
-        ));
-        Ok(job.fault.take().map_or(Ok(()), Err)?)
+
+        let codes = std::mem::take(&mut job.codes);
+        self.send(&Packet::SubAck(job.packet_id, codes));
+        job.finish()
+    }
+
+    /// Subscribes to a shared filter, or adds another filter to `changes`. Returns the code for
+    /// SUBACK, which is the granted QoS.
+    fn subscribe_filter(
+        &mut self,
+        filter: &Filter<'_>,
+        mut subscription: Subscription,
+        changes: &mut mqtt::Subscribe,
+        progress: &mut Progress,
+    ) -> Result<Code, Stop> {
+        // A bridge must not get its own messages back, and has to retain on its side what is
+        // retained here.
+        if self.client.is_bridge {
+            subscription.options.no_local = !filter.is_shared;
+            subscription.options.retain_as_published = true;
+        }
+        self.check_subscription(filter, changes.added.len())?;
+
+        if filter.is_shared {
+            let granted = self.add_share(filter, subscription, progress)?;
+            return Ok(Code(granted as u8));
+        }
+        changes.added.push(subscription.to_filter(&filter.key));
+        Ok(Code(subscription.options.qos as u8))
     }
 
     /// The job of an UNSUBSCRIBE.
@@ -224,50 +271,58 @@ impl Connection {
         job: &mut Filters,
         progress: &mut Progress,
     ) -> Result<(), Stop> {
-        self.for_each_filter(
-            job,
-            progress,
-            |connection, (filter, _), changes, progress| {
-                let existed = match filter.is_shared {
-                    true => connection.remove_share(filter, progress)?,
-                    false => connection.subscriptions.by_key.contains_key(&filter.key),
-                };
-                changes
-                    .removed
-                    .extend((existed && !filter.is_shared).then(|| String::from(&filter.key)));
-                Ok(if existed {
-                    Code::SUCCESS
-                } else {
-                    Code::NO_SUBSCRIPTION
-                })
-            },
-        )?;
+        self.for_each_filter(job, progress, |connection, filter, _, changes, progress| {
+            connection.unsubscribe_filter(filter, changes, progress)
+        })?;
         self.change_subscriptions(job, progress)?;
-        self.send(&Packet::UnsubAck(
-            job.packet_id,
-            std::mem::take(&mut job.codes),
-        ));
-        Ok(job.fault.take().map_or(Ok(()), Err)?)
+
+        let codes = std::mem::take(&mut job.codes);
+        self.send(&Packet::UnsubAck(job.packet_id, codes));
+        job.finish()
     }
 
-    /// Gives each filter its code.
+    /// Ends a shared subscription, or adds the removal of another one to `changes`. Returns the
+    /// code for UNSUBACK.
+    fn unsubscribe_filter(
+        &mut self,
+        filter: &Filter<'_>,
+        changes: &mut mqtt::Subscribe,
+        progress: &mut Progress,
+    ) -> Result<Code, Stop> {
+        if filter.is_shared {
+            return self.remove_share(filter, progress);
+        }
+        if !self.subscriptions.by_key.contains_key(&filter.key) {
+            return Ok(Code::NO_SUBSCRIPTION);
+        }
+        changes.removed.push(String::from(&filter.key));
+        Ok(Code::SUCCESS)
+    }
+
+    /// Runs `step` for each filter of the job that has no code yet, and records the code. Stops the
+    /// job when a step has to wait, or the turn is over.
     fn for_each_filter(
         &mut self,
         job: &mut Filters,
         progress: &mut Progress,
         step: impl Fn(
             &mut Self,
-            (&Filter<'_>, Options),
+            &Filter<'_>,
+            Options,
             &mut mqtt::Subscribe,
             &mut Progress,
         ) -> Result<Code, Stop>,
     ) -> Result<(), Stop> {
         while let Some((text, options)) = job.filters.get(job.codes.len()) {
-            let result = match (progress.failure.take(), self.name_filter(text, options.qos)) {
+            let result = match (
+                progress.failure.take(),
+                self.parse_filter(text, options.qos),
+            ) {
                 (Some(fault), _) => Err(fault.into()),
-                (None, Some(filter)) => step(self, (&filter, *options), &mut job.changes, progress),
+                (None, Some(filter)) => step(self, &filter, *options, &mut job.changes, progress),
                 (None, None) => Ok(Code::INVALID_FILTER),
             };
+            // Records this filter's position if the step has added it to the changes.
             job.positions
                 .resize(job.changes.added.len(), job.codes.len());
             match result {
@@ -293,9 +348,10 @@ impl Connection {
     /// The code for a filter that is refused, unless the job has to wait or the connection to end.
     fn code_for(&self, stop: Stop) -> Result<Code, Stop> {
         match stop {
-            // After these, nobody knows what is in force.
+            // After these two faults, nobody knows what is in force.
             Stop::Fault(fault) if !matches!(fault.code, Code::UNAVAILABLE | Code::TAKEN_OVER) => {
-                tracing::debug!(client_id = ?self.client.id, reason = ?fault.text, "a filter was refused");
+                let client_id = &self.client.id;
+                tracing::debug!(?client_id, reason = ?fault.text, "a filter was refused");
                 // A SUBACK has room for few codes.
                 let is_known = matches!(fault.code, Code::NOT_AUTHORIZED | Code::QUOTA_EXCEEDED);
                 Ok(if is_known {
@@ -317,46 +373,55 @@ impl Connection {
         if job.changes == mqtt::Subscribe::default() {
             return Ok(());
         }
-        let outcome = self.tell_subscriptions(&job.changes, progress);
-        let code = outcome
-            .map(|()| None)
-            .or_else(|stop| self.code_for(stop).map(Some))?;
-        let mqtt::Subscribe { added, removed, .. } = std::mem::take(&mut job.changes);
-        if let Some(code) = code {
-            job.positions.iter().for_each(|at| job.codes[*at] = code);
+        if let Err(stop) = self.request_subscriptions(&job.changes, progress) {
+            let code = self.code_for(stop)?;
+            job.changes = mqtt::Subscribe::default();
+            for position in &job.positions {
+                job.codes[*position] = code;
+            }
             return Ok(());
         }
-        removed
-            .iter()
-            .for_each(|key| self.subscriptions.remove(key));
-        let mut looked_up = Vec::new();
-        for filter in &added {
-            let is_new = self.subscriptions.insert(filter);
-            let subscription = Subscription::of(filter);
-            let handling = subscription.options.retain_handling;
-            if !self.client.is_persistent && (handling == 0 || (handling == 1 && is_new)) {
-                looked_up.push((filter.key.as_str(), subscription));
-            }
-        }
-        let ended = BTreeSet::from_iter(
-            looked_up
-                .iter()
-                .map(|(key, _)| *key)
-                .chain(removed.iter().map(String::as_str)),
-        );
-        self.retained.cancel_lookups(|key| ended.contains(key));
-        looked_up
-            .into_iter()
-            .for_each(|(key, subscription)| self.retained.add_lookup(key.into(), subscription));
+
+        let changes = std::mem::take(&mut job.changes);
+        self.apply_subscriptions(&changes);
         Ok(())
     }
 
-    fn tell_subscriptions(
+    /// Changes the connection's own list of subscriptions, and the lookups of retained messages.
+    fn apply_subscriptions(&mut self, changes: &mqtt::Subscribe) {
+        for key in &changes.removed {
+            self.subscriptions.remove(key);
+        }
+
+        let mut new_lookups = Vec::new();
+        for filter in &changes.added {
+            let is_new = self.subscriptions.insert(filter);
+            let subscription = Subscription::from_filter(filter);
+            // The store looks up the retained messages for a persistent session.
+            if !self.client.is_persistent && subscription.options.wants_retained(is_new) {
+                new_lookups.push((filter.key.as_str(), subscription));
+            }
+        }
+
+        let mut ended_lookups: BTreeSet<&str> = new_lookups.iter().map(|(key, _)| *key).collect();
+        ended_lookups.extend(changes.removed.iter().map(String::as_str));
+        self.retained
+            .cancel_lookups(|key| ended_lookups.contains(key));
+        for (key, subscription) in new_lookups {
+            self.retained.add_lookup(key.into(), subscription);
+        }
+    }
+
+    /// Sends changes of subscriptions to the store, or to the node's inbox for a clean session. The
+    /// inbox is declared if it is missing.
+    fn request_subscriptions(
         &mut self,
         changes: &mqtt::Subscribe,
         progress: &mut Progress,
     ) -> Result<(), Stop> {
-        progress.failure.take().map_or(Ok(()), Err)?;
+        if let Some(fault) = progress.failure.take() {
+            return Err(fault.into());
+        }
         if !self.client.is_persistent && self.subscriptions.inbox == 0 {
             let Some(inbox) = self.session.inbox(INBOX) else {
                 return Err(self.request(Request::DeclareInbox(INBOX), progress));
@@ -375,43 +440,46 @@ impl Connection {
         self.ask_to_subscribe(group, changes, progress)
     }
 
+    /// Asks the store or the inbox with this group id to change subscriptions. Succeeds once all
+    /// nodes route by them.
     pub(super) fn ask_to_subscribe(
         &mut self,
-        group: u64,
+        group: GroupId,
         changes: mqtt::Subscribe,
         progress: &mut Progress,
     ) -> Result<(), Stop> {
-        match self.ask((group, Question::Subscribe(changes)), None, progress)? {
-            done if done == Status::Done.into() => Ok(()),
-            full if full == Status::Full.into() => {
-                Err(Fault::new(Code::QUOTA_EXCEEDED, SESSIONS_FULL).into())
-            }
-            busy if busy == Status::Busy.into() && group == self.store => Err(self.pause(progress)),
-            _ => Err(Fault::new(
-                Code::UNAVAILABLE,
-                "the node's inbox cannot be bound to the exchange",
-            )
-            .into()),
+        let answer = self.ask(group, QueueRequest::Subscribe(changes), None, progress)?;
+        if answer == Status::Done.into() {
+            Ok(())
+        } else if answer == Status::Full.into() {
+            Err(Fault::new(Code::QUOTA_EXCEEDED, SESSIONS_FULL).into())
+        } else if answer == Status::Busy.into() && group == self.store {
+            Err(self.pause(progress))
+        } else {
+            let text = "the node's inbox cannot be bound to the exchange";
+            Err(Fault::new(Code::UNAVAILABLE, text).into())
         }
     }
 
-    /// `None` if the filter is too long.
-    fn name_filter<'a>(&self, text: &'a str, qos: Qos) -> Option<Filter<'a>> {
+    /// The name of the queue whose permissions a subscription with this QoS needs, as in RabbitMQ.
+    fn permission_queue(&self, qos: Qos) -> String {
+        let qos = if self.client.is_persistent {
+            Qos::AtLeastOnce
+        } else {
+            qos
+        };
+        session_queue(&self.client.id, qos)
+    }
+
+    /// Finds the binding key and the queue name of a topic filter; `None` if it is too long.
+    fn parse_filter<'a>(&self, text: &'a str, qos: Qos) -> Option<Filter<'a>> {
         let shared = split_shared(text);
-        let key = self
-            .settings()
-            .topics
-            .routing_key(shared.map_or(text, |(_, filter)| filter))?;
+        let topic_filter = shared.map_or(text, |(_, filter)| filter);
+        let key = self.settings().topics.routing_key(topic_filter)?;
         let queue = match shared {
-            Some((share, _)) => Some(share_queue(share, &key)).filter(|_| share.len() <= 255)?,
-            None => session_queue(
-                &self.client.id,
-                if self.client.is_persistent {
-                    Qos::AtLeastOnce
-                } else {
-                    qos
-                },
-            ),
+            Some((share, _)) if share.len() > SHARE_NAME_LEN_MAX => return None,
+            Some((share, _)) => share_queue(share, &key),
+            None => self.permission_queue(qos),
         };
         Some(Filter {
             text,
@@ -423,9 +491,8 @@ impl Connection {
 
     /// Checks that the user may read the queue with this name, and have it made and deleted.
     pub(super) fn check_queue(&mut self, name: &str) -> Result<(), Refusal> {
-        [Access::Configure, Access::Read]
-            .into_iter()
-            .try_for_each(|it| self.session.check(Need::Queue(it, name)))
+        self.session.check(Need::Queue(Access::Configure, name))?;
+        self.session.check(Need::Queue(Access::Read, name))
     }
 
     /// Checks that the user may have all subscriptions of a session that it resumes. Another user
@@ -436,22 +503,26 @@ impl Connection {
         progress: &mut Progress,
     ) -> Result<(), Refusal> {
         let exchange = self.settings().exchange.clone();
-        let own = session_queue(&self.client.id, Qos::AtLeastOnce);
+        let queue_name = session_queue(&self.client.id, Qos::AtLeastOnce);
         if !connected.subscriptions.is_empty() {
-            self.check_queue(&own)?;
+            self.check_queue(&queue_name)?;
         }
-        let own = Destination::Queue(own.into());
-        let bindings = self.bindings(&connected.holds);
-        let stored = connected
+
+        let destination = Destination::Queue(queue_name.into());
+        let bindings = self.bindings_of(&connected.holds);
+        let in_store = connected
             .subscriptions
             .iter()
-            .map(|filter| (&own, filter.key.as_str()));
-        let all = stored.chain(
-            bindings
-                .iter()
-                .map(|bind| (&bind.destination, bind.routing_key.as_str())),
-        );
-        for (queue, key) in all.skip(progress.checked as usize) {
+            .map(|filter| (&destination, filter.key.as_str()));
+        let of_held_queues = bindings
+            .iter()
+            .map(|bind| (&bind.destination, bind.routing_key.as_str()));
+        // A check may wait for the user's backend, so the job's next run skips those that have
+        // passed.
+        for (queue, key) in in_store
+            .chain(of_held_queues)
+            .skip(progress.checked as usize)
+        {
             self.session.check(Need::Binding(&exchange, queue, key))?;
             progress.checked += 1;
         }
@@ -462,32 +533,23 @@ impl Connection {
     /// client that only that has ended.
     pub(super) fn review_subscriptions(&mut self) -> Result<(), Refusal> {
         let exchange = self.settings().exchange.clone();
-        let shares = self.subscriptions.sources.iter();
-        let shares = self.bindings(&Vec::from_iter(shares.map(|source| source.hold.clone())));
-        let Client {
-            id, is_persistent, ..
-        } = &self.client;
-        let session = &mut self.session;
-        let own = self.subscriptions.by_key.iter().map(|(key, known)| {
-            let qos = if *is_persistent {
-                Qos::AtLeastOnce
-            } else {
-                known.options.qos
-            };
-            (
-                Destination::Queue(session_queue(id, qos).into()),
-                key.clone(),
-            )
-        });
-        own.chain(
-            shares
-                .into_iter()
-                .map(|bind| (bind.destination, bind.routing_key)),
-        )
-        .try_for_each(|(queue, key)| {
-            session.review(Need::Queue(Access::Read, queue.name()))?;
-            session.review(Need::Binding(&exchange, &queue, &key))
-        })
+        let sources = &self.subscriptions.sources;
+        let holds: Vec<Hold> = sources.iter().map(|source| source.hold.clone()).collect();
+        let bindings = self.bindings_of(&holds);
+
+        for (key, subscription) in &self.subscriptions.by_key {
+            let queue = Destination::Queue(self.permission_queue(subscription.options.qos).into());
+            review_binding(&mut self.session, &exchange, &queue, key)?;
+        }
+        for bind in &bindings {
+            review_binding(
+                &mut self.session,
+                &exchange,
+                &bind.destination,
+                &bind.routing_key,
+            )?;
+        }
+        Ok(())
     }
 
     /// Checks the permissions and the limits for a subscription. The packet has added `added`
@@ -504,31 +566,25 @@ impl Connection {
             .catalog()
             .expect_exchange(self.session.vhost(), &exchange)
             .map_err(Refusal::from)?;
+
         let Subscriptions {
             by_key, sources, ..
         } = &self.subscriptions;
-        let is_full = match filter.is_shared {
-            true => {
-                sources.len() >= SHARES_MAX
-                    && !sources
-                        .iter()
-                        .any(|source| source.hold.queue == filter.queue)
-            }
-            false => by_key.len() + added >= SUBSCRIPTIONS_MAX && !by_key.contains_key(&filter.key),
+        let is_full = if filter.is_shared {
+            sources.len() >= SHARES_MAX
+                && self.subscriptions.source_position(&filter.queue).is_none()
+        } else {
+            by_key.len() + added >= SUBSCRIPTIONS_MAX && !by_key.contains_key(&filter.key)
         };
         if is_full {
-            Err(Fault::new(
-                Code::QUOTA_EXCEEDED,
-                "the session has too many subscriptions",
-            )
-            .into())
-        } else {
-            Ok(())
+            let text = "the session has too many subscriptions";
+            return Err(Fault::new(Code::QUOTA_EXCEEDED, text).into());
         }
+        Ok(())
     }
 
-    /// Returns the QoS that is granted, once the binding of the share's queue is in force on all
-    /// nodes.
+    /// Subscribes to a shared filter: holds and consumes its queue, and binds that. Returns the
+    /// granted QoS once the binding is in force on all nodes.
     fn add_share(
         &mut self,
         filter: &Filter<'_>,
@@ -537,16 +593,15 @@ impl Connection {
     ) -> Result<Qos, Stop> {
         // A message with QoS 2 could not go to another member when its own is gone.
         wanted.options.qos = wanted.options.qos.min(Qos::AtLeastOnce);
-        let options = wanted.options.to_byte().into();
-        let subscription_id = wanted.id;
         let hold = Hold {
             queue: filter.queue.clone(),
             group: 0,
             filter: filter.text.into(),
-            options,
-            subscription_id,
+            options: wanted.options.to_byte().into(),
+            subscription_id: wanted.id,
         };
-        self.hold(hold, progress)?;
+        self.hold_queue(hold, progress)?;
+
         let bind = Bind {
             vhost: self.session.vhost().into(),
             source: self.settings().exchange.as_str().into(),
@@ -557,18 +612,13 @@ impl Connection {
         };
         // A binding that exists is asked for too: the connection that has made it may still wait
         // for the other nodes.
-        if self
-            .session
-            .catalog()
-            .check_bind(&bind)
-            .map_err(Refusal::from)?
-            .is_some()
-            && progress.has_bound
-        {
+        let catalog = self.session.catalog();
+        let exists = catalog.check_bind(&bind).map_err(Refusal::from)?.is_some();
+        if exists && progress.has_bound {
             return Ok(wanted.options.qos);
         }
         progress.has_bound = true;
-        Err(self.change_binding(bind, true, progress))
+        Err(self.change_binding(bind, BindingChange::Bind, progress))
     }
 
     /// Gives a shared subscription a new queue in place of a deleted one. Returns false for any
@@ -578,105 +628,97 @@ impl Connection {
         hold: &mut Hold,
         progress: &mut Progress,
     ) -> Result<bool, Stop> {
-        let filter = self.name_filter(&hold.filter, Qos::AtLeastOnce);
-        let Some((filter, shared)) = filter.zip(shared_by(hold)) else {
+        let filter = self.parse_filter(&hold.filter, Qos::AtLeastOnce);
+        let Some((filter, shared)) = filter.zip(shared_subscription(hold)) else {
             return Ok(false);
         };
         self.check_subscription(&filter, 0)?;
         self.add_share(&filter, shared, progress)?;
-        let renewed = self
-            .subscriptions
-            .sources
-            .iter()
-            .find(|source| source.hold.queue == filter.queue);
-        *hold = renewed
-            .expect("a shared subscription has a source")
-            .hold
-            .clone();
+
+        let position = self.subscriptions.source_position(&filter.queue);
+        let position = position.expect("a shared subscription has a source");
+        *hold = self.subscriptions.sources[position].hold.clone();
         *progress = Progress::new(self.session.now_ms());
         Ok(true)
     }
 
-    /// Returns whether the shared subscription has existed.
-    fn remove_share(&mut self, filter: &Filter<'_>, progress: &mut Progress) -> Result<bool, Stop> {
-        let Some(at) = self
-            .subscriptions
-            .sources
-            .iter()
-            .position(|source| source.hold.queue == filter.queue)
-        else {
-            return Ok(false);
+    /// Ends a shared subscription: gives up the hold on its queue, and stops consuming that.
+    /// Returns the code for UNSUBACK.
+    fn remove_share(&mut self, filter: &Filter<'_>, progress: &mut Progress) -> Result<Code, Stop> {
+        let Some(position) = self.subscriptions.source_position(&filter.queue) else {
+            return Ok(Code::NO_SUBSCRIPTION);
         };
-        self.ask(
-            (self.store, Question::LetGo(filter.queue.clone())),
-            None,
-            progress,
-        )?;
-        self.session
-            .detach(self.channel, self.subscriptions.sources.remove(at).consumer);
-        Ok(true)
+        let request = QueueRequest::LetGo(filter.queue.clone());
+        self.ask(self.store, request, None, progress)?;
+
+        let source = self.subscriptions.sources.remove(position);
+        self.session.detach(self.channel, source.consumer);
+        Ok(Code::SUCCESS)
     }
 
-    /// Makes sure that the queue exists, and that the session holds it in this way and consumes it.
-    fn hold(&mut self, mut hold: Hold, progress: &mut Progress) -> Result<(), Stop> {
+    /// Makes sure that the hold's queue exists, that the store has recorded the hold, and that the
+    /// session consumes the queue.
+    fn hold_queue(&mut self, mut hold: Hold, progress: &mut Progress) -> Result<(), Stop> {
         let catalog = self.session.catalog();
         let Some(queue) = catalog.queue(self.session.vhost(), &hold.queue) else {
-            if self.ask(
-                (self.store, Question::Announce(hold.queue.clone())),
-                None,
-                progress,
-            )? != Status::Done.into()
-            {
-                return Err(self.pause(progress));
-            }
-            // A quorum queue's delivery limit would drop the messages of a device that often loses
-            // its connection.
-            let mut arguments = Table::new();
-            arguments.insert("x-queue-type", Kind::Classic.name());
-            let new = NewQueue {
-                name: &hold.queue,
-                durable: true,
-                exclusive: false,
-                auto_delete: false,
-                arguments: &arguments,
-            };
-            return Err(self.request(
-                Request::DeclareQueue {
-                    new,
-                    is_counted: false,
-                },
-                progress,
-            ));
+            return self.declare_share_queue(&hold.queue, progress);
         };
         queue
             .check_access(SessionId::SYSTEM)
             .map_err(Refusal::from)?;
         hold.group = queue.group;
-        if self
-            .subscriptions
-            .sources
-            .iter()
-            .any(|source| source.hold == hold)
-        {
+        let sources = &self.subscriptions.sources;
+        if sources.iter().any(|source| source.hold == hold) {
             return Ok(());
         }
-        match self.ask((self.store, Question::Hold(hold.clone())), None, progress)? {
-            done if done == Status::Done.into() => self.consume(&hold),
-            status if status == Status::PendingDeletion.into() => {
-                Err(self.request(Request::DeleteGroup(hold.group), progress))
-            }
-            full if full == Status::Full.into() => {
-                Err(Fault::new(Code::QUOTA_EXCEEDED, SESSIONS_FULL).into())
-            }
-            _ => Err(self.pause(progress)),
+
+        let answer = self.ask(self.store, QueueRequest::Hold(hold.clone()), None, progress)?;
+        if answer == Status::Done.into() {
+            self.consume(&hold)
+        } else if answer == Status::PendingDeletion.into() {
+            Err(self.request(Request::DeleteGroup(hold.group), progress))
+        } else if answer == Status::Full.into() {
+            Err(Fault::new(Code::QUOTA_EXCEEDED, SESSIONS_FULL).into())
+        } else {
+            Err(self.pause(progress))
         }
+    }
+
+    /// Announces a shared subscription's queue to the store, and then declares it. Always stops the
+    /// job, whose next run finds the queue.
+    fn declare_share_queue(&mut self, name: &str, progress: &mut Progress) -> Result<(), Stop> {
+        let answer = self.ask(
+            self.store,
+            QueueRequest::Announce(name.to_owned()),
+            None,
+            progress,
+        )?;
+        if answer != Status::Done.into() {
+            return Err(self.pause(progress));
+        }
+
+        // A quorum queue's delivery limit would drop the messages of a device that often loses its
+        // connection.
+        let mut arguments = Table::new();
+        arguments.insert("x-queue-type", Kind::Classic.name());
+        let new = NewQueue {
+            name,
+            durable: true,
+            exclusive: false,
+            auto_delete: false,
+            arguments: &arguments,
+        };
+        let request = Request::DeclareQueue {
+            new,
+            is_counted: false,
+        };
+        Err(self.request(request, progress))
     }
 
     /// Makes sure that the session consumes a queue that it holds.
     pub(super) fn consume(&mut self, hold: &Hold) -> Result<(), Stop> {
-        if let Some(source) = self
-            .subscriptions
-            .sources
+        let sources = &mut self.subscriptions.sources;
+        if let Some(source) = sources
             .iter_mut()
             .find(|source| source.hold.group == hold.group)
         {
@@ -697,52 +739,62 @@ impl Connection {
         Err(Stop::Wait(Awaits::Consumer))
     }
 
+    /// Asks the session to add or remove a binding, and stops the job until that is done.
     pub(super) fn change_binding(
         &mut self,
         bind: Bind,
-        is_bound: bool,
+        change: BindingChange,
         progress: &mut Progress,
     ) -> Stop {
-        let Bind {
-            source,
-            destination,
-            routing_key: key,
-            arguments,
-            ..
-        } = bind;
-        self.request(
-            Request::Bind {
-                source: &source,
-                destination,
-                key: &key,
-                arguments: &arguments,
-                is_bound,
-            },
-            progress,
-        )
+        let request = Request::Bind {
+            source: &bind.source,
+            destination: bind.destination,
+            key: &bind.routing_key,
+            arguments: &bind.arguments,
+            is_bound: change == BindingChange::Bind,
+        };
+        self.request(request, progress)
     }
 }
 
+/// Checks again that the user may read a queue, and bind it to the exchange with this key.
+fn review_binding(
+    session: &mut Session,
+    exchange: &str,
+    queue: &Destination,
+    key: &str,
+) -> Result<(), Refusal> {
+    session.review(Need::Queue(Access::Read, queue.name()))?;
+    session.review(Need::Binding(exchange, queue, key))
+}
+
 impl Filters {
-    /// Also returns its estimated memory.
-    fn new(packet_id: u16, subscription_id: u32, filters: Vec<(String, Options)>) -> (Self, usize) {
-        // Each is there as it was sent, as a change, and as a question.
-        let bytes = filters
+    fn new(packet_id: u16, subscription_id: u32, filters: Vec<(String, Options)>) -> Self {
+        Self {
+            packet_id,
+            subscription_id,
+            filters,
+            codes: Vec::new(),
+            changes: mqtt::Subscribe::default(),
+            positions: Vec::new(),
+            fault: None,
+        }
+    }
+
+    /// The job's estimated memory, in bytes.
+    fn memory(&self) -> usize {
+        // Each filter is there three times: as it was sent, as a change, and in a request.
+        self.filters
             .iter()
             .map(|(text, _)| 3 * (FILTER_BYTES + text.len()))
-            .sum();
-        let (codes, changes, positions, fault) = Default::default();
-        (
-            Self {
-                packet_id,
-                subscription_id,
-                filters,
-                codes,
-                changes,
-                positions,
-                fault,
-            },
-            bytes,
-        )
+            .sum()
+    }
+
+    /// The result of the job once its answer is sent: a fault if the connection has to end.
+    fn finish(&mut self) -> Result<(), Stop> {
+        match self.fault.take() {
+            Some(fault) => Err(fault.into()),
+            None => Ok(()),
+        }
     }
 }

@@ -16,20 +16,28 @@ use warren_model::name::{ExchangeName, RoutingKey};
 use warren_model::types::Table;
 use warren_proto::record::SessionId;
 
-use super::Ready;
+use super::RequestStatus;
 use crate::names::{GENERATION, POLL_MS};
 use crate::wire::Status;
 
 /// The most exact bindings, and the most that are made in a burst.
 const EXACT_MAX: u64 = 256;
+
 /// After a burst, one more exact binding may be made in each such interval.
 const EXACT_INTERVAL_MS: u64 = 250;
+
 /// While subscribers wait for this many bindings, they are a fleet, and get no further exact ones.
 const AWAITED_MAX: usize = 32;
+
 /// The most bindings of both kinds, without that for `#`.
 const BINDINGS_MAX: usize = 320;
+
+/// The longest first word to which `.#` can be appended within the 255 bytes of a binding key.
+const FIRST_WORD_LEN_MAX: usize = 253;
+
 /// How long a wide binding stays without a subscription.
 const WIDE_KEPT_MS: u64 = 60_000;
+
 /// How often the bindings are compared with the metadata, where an exchange may have been deleted
 /// and declared again.
 const CHECK_MS: u64 = 5_000;
@@ -37,6 +45,7 @@ const CHECK_MS: u64 = 5_000;
 /// A binding's exchange and key.
 pub(super) type Key = (ExchangeName, RoutingKey);
 
+/// The bindings that an inbox has or wants.
 pub(super) struct Bindings {
     queue: Arc<Queue>,
     metadata: MetadataClient,
@@ -47,19 +56,100 @@ pub(super) struct Bindings {
     next_check_ms: Option<u64>,
 }
 
+/// The state of one binding of an inbox.
 #[derive(Default)]
 struct Binding {
-    /// The number of subscriptions' keys that rely on it.
+    /// The number of subscribed keys that rely on the binding.
     users: usize,
+    /// Whether the binding has been chosen for a subscription with a narrower key.
     is_wide: bool,
-    /// When it is removed, if it has no users.
+    /// When the binding is removed, if it has no users.
     until_ms: u64,
     /// The change of the metadata that is on its way.
     change: Option<Receiver<Outcome>>,
-    /// The sequence numbers of the requests that wait for it.
+    /// The sequence numbers of the requests that wait for the binding to be in force.
     waiting: BTreeMap<SessionId, u64>,
-    /// When it has to be looked at.
+    /// When the binding has to be compared with the metadata next.
     check_ms: u64,
+}
+
+impl Binding {
+    /// Whether the metadata should have the binding.
+    fn is_wanted(&self, now_ms: u64) -> bool {
+        self.users > 0 || now_ms < self.until_ms
+    }
+
+    /// Takes the next step that makes the metadata agree with the binding. Returns `None` while a
+    /// change is on its way, and otherwise the status for the requests that wait.
+    fn reconcile(
+        &mut self,
+        key: &Key,
+        queue: &Queue,
+        metadata: &MetadataClient,
+        now_ms: u64,
+    ) -> Option<Status> {
+        self.check_ms = now_ms + POLL_MS;
+        let outcome = self.change.as_mut().map(Receiver::try_recv);
+        if matches!(outcome, Some(Err(TryRecvError::Empty))) {
+            return None;
+        }
+        let is_refused = matches!(outcome, Some(Ok(Outcome::Refused(_))));
+        // After a change without an outcome, only the outcome of another one shows what is in
+        // force.
+        let is_unknown = matches!(outcome, Some(Err(TryRecvError::Closed)));
+
+        let bind = to_bind(key, queue);
+        let is_wanted = self.is_wanted(now_ms);
+        let exists = metadata
+            .view()
+            .catalog()
+            .check_bind(&bind)
+            .map(|known| known.is_some());
+        let is_settled = exists == Ok(is_wanted) && !is_unknown;
+        if !is_settled && exists.is_ok() && !is_refused {
+            let change = if is_wanted {
+                Change::Bind(bind)
+            } else {
+                Change::Unbind(bind)
+            };
+            self.change = Some(metadata.ask(change));
+            return None;
+        }
+
+        self.change = None;
+        self.check_ms = now_ms + CHECK_MS;
+        if is_settled {
+            Some(Status::Done)
+        } else {
+            Some(Status::NotFound)
+        }
+    }
+}
+
+/// A binding of the inbox `queue`, as the metadata have it.
+fn to_bind(key: &Key, queue: &Queue) -> Bind {
+    let (exchange, routing_key) = key;
+    // The node's previous inbox had the same name, and an Unbind of it may still be on its way.
+    let mut arguments = Table::new();
+    arguments.insert(GENERATION, queue.group.cast_signed());
+    Bind {
+        vhost: queue.vhost.clone(),
+        source: exchange.clone(),
+        destination: Destination::Queue(queue.name.clone()),
+        routing_key: routing_key.clone(),
+        arguments,
+        session: queue.exclusive_owner.unwrap_or_default(),
+    }
+}
+
+/// The binding key that covers all keys with the same first word as `key`, or else `#`.
+fn first_word_key(key: &str) -> RoutingKey {
+    match key.split('.').next() {
+        Some(first) if first != "#" && first.len() <= FIRST_WORD_LEN_MAX => {
+            format!("{first}.#").into()
+        }
+        _ => "#".into(),
+    }
 }
 
 impl Bindings {
@@ -75,60 +165,73 @@ impl Bindings {
 
     /// Chooses the binding that covers a subscription's key. [`Bindings::release`] must follow.
     pub(super) fn acquire(&mut self, exchange: &str, key: &RoutingKey, now_ms: u64) -> Key {
-        let first = key
-            .split('.')
-            .next()
-            .filter(|first| *first != "#" && first.len() < 254);
-        let wide = first.map_or_else(|| "#".into(), |first| format!("{first}.#").into());
-        let choices =
-            [key.clone(), wide, "#".into()].map(|key| (ExchangeName::from(exchange), key));
-        let spent_until_ms = self.spent_until_ms.max(now_ms) + EXACT_INTERVAL_MS;
+        let exchange = ExchangeName::from(exchange);
+        let exact: Key = (exchange.clone(), key.clone());
+        let by_first_word: Key = (exchange.clone(), first_word_key(key));
+        let catch_all: Key = (exchange, "#".into());
+
         // A subscriber's own `a.#` must not keep those of `a.b` from being exact.
-        let is_usable = |at: &usize| {
-            self.all
-                .get(&choices[*at])
-                .is_some_and(|known| *at == 0 || known.is_wide)
+        let has_wide = |key: &Key| self.all.get(key).is_some_and(|binding| binding.is_wide);
+        let (chosen, is_wide) = if self.all.contains_key(&exact) {
+            (exact, false)
+        } else if has_wide(&by_first_word) {
+            (by_first_word, true)
+        } else if has_wide(&catch_all) {
+            (catch_all, true)
+        } else if self.may_add_exact(now_ms) {
+            self.spent_until_ms = self.spent_until_ms.max(now_ms) + EXACT_INTERVAL_MS;
+            (exact, false)
+        } else if self.all.len() < BINDINGS_MAX {
+            (by_first_word, true)
+        } else {
+            (catch_all, true)
         };
-        let at = (0..choices.len()).find(is_usable).unwrap_or_else(|| {
-            if self.all.len() < EXACT_MAX as usize
-                && spent_until_ms <= now_ms + EXACT_MAX * EXACT_INTERVAL_MS
-                && self
-                    .all
-                    .values()
-                    .filter(|binding| !binding.waiting.is_empty())
-                    .count()
-                    < AWAITED_MAX
-            {
-                self.spent_until_ms = spent_until_ms;
-                0
-            } else {
-                1 + usize::from(self.all.len() >= BINDINGS_MAX)
-            }
-        });
-        let binding = self.all.entry(choices[at].clone()).or_default();
+
+        let binding = self.all.entry(chosen.clone()).or_default();
         binding.users += 1;
-        binding.is_wide |= at > 0;
-        choices[at].clone()
+        if is_wide {
+            binding.is_wide = true;
+        }
+        chosen
     }
 
+    /// Whether the number of bindings, their rate and the number of those that are awaited allow
+    /// another exact one.
+    fn may_add_exact(&self, now_ms: u64) -> bool {
+        let spent_until_ms = self.spent_until_ms.max(now_ms) + EXACT_INTERVAL_MS;
+        let is_within_rate = spent_until_ms <= now_ms + EXACT_MAX * EXACT_INTERVAL_MS;
+        let awaited = self
+            .all
+            .values()
+            .filter(|binding| !binding.waiting.is_empty());
+        self.all.len() < EXACT_MAX as usize && is_within_rate && awaited.count() < AWAITED_MAX
+    }
+
+    /// Ends one use of a binding that [`Bindings::acquire`] has chosen.
     pub(super) fn release(&mut self, key: &Key, now_ms: u64) {
-        let binding = self.touch(key);
+        let binding = self.check_soon(key);
         binding.users -= 1;
-        binding.until_ms = now_ms + if binding.is_wide { WIDE_KEPT_MS } else { 0 };
+        binding.until_ms = if binding.is_wide {
+            now_ms + WIDE_KEPT_MS
+        } else {
+            now_ms
+        };
     }
 
-    /// Has a request answered once the binding is in force on all nodes.
+    /// Defers the answer to a request until the binding is in force on all nodes.
     pub(super) fn await_binding(&mut self, key: &Key, session: SessionId, seq: u64) {
-        self.touch(key).waiting.insert(session, seq);
+        self.check_soon(key).waiting.insert(session, seq);
     }
 
+    /// Whether a request of this session waits for a binding.
     pub(super) fn is_awaited_by(&self, session: SessionId) -> bool {
         self.all
             .values()
             .any(|binding| binding.waiting.contains_key(&session))
     }
 
-    fn touch(&mut self, key: &Key) -> &mut Binding {
+    /// Returns a binding that has users, and makes the next [`Bindings::update`] look at it.
+    fn check_soon(&mut self, key: &Key) -> &mut Binding {
         self.next_check_ms = Some(0);
         let binding = self
             .all
@@ -143,67 +246,28 @@ impl Bindings {
     }
 
     /// Submits what the metadata lack or have too much of, one change at a time for each binding.
-    /// Returns the answers.
-    pub(super) fn update(&mut self, now_ms: u64) -> Vec<Ready> {
+    /// Returns the outcomes for the requests that have waited.
+    pub(super) fn update(&mut self, now_ms: u64) -> Vec<RequestStatus> {
         let mut answers = Vec::new();
         if self.next_check_ms.is_none_or(|check_ms| check_ms > now_ms) {
             return answers;
         }
-        let Self {
-            queue,
-            metadata,
-            all,
-            ..
-        } = self;
-        all.retain(|(exchange, key), binding| {
+
+        self.all.retain(|key, binding| {
             if binding.check_ms > now_ms {
                 return true;
             }
-            binding.check_ms = now_ms + POLL_MS;
-            let outcome = binding.change.as_mut().map(Receiver::try_recv);
-            if matches!(outcome, Some(Err(TryRecvError::Empty))) {
+            let Some(status) = binding.reconcile(key, &self.queue, &self.metadata, now_ms) else {
                 return true;
-            }
-            // The node's previous inbox had the same name, and an Unbind of it may still be on its
-            // way.
-            let mut arguments = Table::new();
-            arguments.insert(GENERATION, queue.group.cast_signed());
-            let bind = Bind {
-                vhost: queue.vhost.clone(),
-                source: exchange.clone(),
-                destination: Destination::Queue(queue.name.clone()),
-                routing_key: key.clone(),
-                arguments,
-                session: queue.exclusive_owner.unwrap_or_default(),
             };
-            let is_wanted = binding.users > 0 || now_ms < binding.until_ms;
-            let exists = metadata
-                .view()
-                .catalog()
-                .check_bind(&bind)
-                .map(|known| known.is_some());
-            // After a change without an outcome, only the outcome of another one shows what is in
-            // force.
-            let is_settled =
-                exists == Ok(is_wanted) && !matches!(outcome, Some(Err(TryRecvError::Closed)));
-            if !is_settled && exists.is_ok() && !matches!(outcome, Some(Ok(Outcome::Refused(_)))) {
-                binding.change = Some(metadata.ask(if is_wanted {
-                    Change::Bind(bind)
-                } else {
-                    Change::Unbind(bind)
-                }));
-                return true;
+            for (session, seq) in std::mem::take(&mut binding.waiting) {
+                answers.push(RequestStatus {
+                    session,
+                    seq,
+                    status,
+                });
             }
-            binding.change = None;
-            binding.check_ms = now_ms + CHECK_MS;
-            let status = if is_settled {
-                Status::Done
-            } else {
-                Status::NotFound
-            };
-            let waiting = std::mem::take(&mut binding.waiting).into_iter();
-            answers.extend(waiting.map(|(session, seq)| (session, seq, status)));
-            is_wanted
+            binding.is_wanted(now_ms)
         });
         self.next_check_ms = self.all.values().map(|binding| binding.check_ms).min();
         answers

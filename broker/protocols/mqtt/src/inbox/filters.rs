@@ -13,28 +13,32 @@ use warren_machines::metadata::{Change, ChangeFilters, Outcome};
 use warren_model::name::RoutingKey;
 use warren_proto::record::SessionId;
 
-use super::Ready;
+use super::RequestStatus;
 use crate::names::POLL_MS;
 use crate::wire::Status;
 
+/// The binding keys of an inbox's subscriptions, and what the metadata have yet to learn of them.
 pub(super) struct Filters {
     metadata: MetadataClient,
     /// The number of sessions that subscribe to each key.
     users: BTreeMap<RoutingKey, usize>,
-    /// What is being submitted, and what has happened since that began.
+    /// What is being submitted.
     current: Batch,
+    /// What has happened since the submission of `current` began.
     next: Batch,
     /// The latest change. It is repeated until it has succeeded.
     change: ChangeFilters,
+    /// The outcome of `change`, while that is on its way.
     outcome: Option<Receiver<Outcome>>,
     polled_ms: u64,
 }
 
+/// Changes of filters that are submitted together, in one or more changes of the metadata.
 #[derive(Default)]
 struct Batch {
     added: BTreeSet<RoutingKey>,
     removed: BTreeSet<RoutingKey>,
-    /// The sequence numbers of the requests that wait for it.
+    /// The sequence numbers of the requests that wait for the batch to be in force.
     waiting: BTreeMap<SessionId, u64>,
 }
 
@@ -46,45 +50,54 @@ impl Batch {
 
 impl Filters {
     pub(super) fn new(group: GroupId, metadata: MetadataClient) -> Self {
-        let (users, current, next) = Default::default();
         let change = ChangeFilters {
             group,
             ..ChangeFilters::default()
         };
         Self {
             metadata,
-            users,
-            current,
-            next,
+            users: BTreeMap::new(),
+            current: Batch::default(),
+            next: Batch::default(),
             change,
             outcome: None,
             polled_ms: 0,
         }
     }
 
+    /// Counts a session's subscription to a key. The first one adds the filter.
     pub(super) fn acquire(&mut self, key: &RoutingKey) {
         let users = self.users.entry(key.clone()).or_default();
         *users += 1;
-        if *users == 1 && !self.next.removed.remove(key) {
+        if *users > 1 {
+            return;
+        }
+
+        let cancels_removal = self.next.removed.remove(key);
+        if !cancels_removal {
             self.next.added.insert(key.clone());
         }
     }
 
+    /// Ends a session's subscription to a key. The last one removes the filter.
     pub(super) fn release(&mut self, key: &RoutingKey) {
         let users = self
             .users
             .get_mut(key)
             .expect("a filter stays while it has users");
         *users -= 1;
-        if *users == 0 {
-            self.users.remove(key);
-            if !self.next.added.remove(key) {
-                self.next.removed.insert(key.clone());
-            }
+        if *users > 0 {
+            return;
+        }
+
+        self.users.remove(key);
+        let cancels_addition = self.next.added.remove(key);
+        if !cancels_addition {
+            self.next.removed.insert(key.clone());
         }
     }
 
-    /// Has a request answered once the present filters are in force on all nodes.
+    /// Defers the answer to a request until the present filters are in force on all nodes.
     pub(super) fn await_all(&mut self, session: SessionId, seq: u64) {
         let batch = if self.next.has_keys() {
             &mut self.next
@@ -94,6 +107,7 @@ impl Filters {
         batch.waiting.insert(session, seq);
     }
 
+    /// Whether a request of this session waits for filters to be in force.
     pub(super) fn is_awaited_by(&self, session: SessionId) -> bool {
         self.current.waiting.contains_key(&session) || self.next.waiting.contains_key(&session)
     }
@@ -103,48 +117,66 @@ impl Filters {
         self.next.waiting.remove(&session);
     }
 
+    /// When to poll the outcome of the change that is on its way, if there is one.
     pub(super) fn next_check_ms(&self) -> Option<u64> {
         self.outcome.as_ref().map(|_| self.polled_ms + POLL_MS)
     }
 
-    /// Submits the next change if the last one is in force. Returns the answers.
-    pub(super) fn update(&mut self, now_ms: u64) -> Vec<Ready> {
+    /// Submits the next change if the last one is in force, or repeats one that has failed. Returns
+    /// the outcomes for the requests that have waited.
+    pub(super) fn update(&mut self, now_ms: u64) -> Vec<RequestStatus> {
         let mut answers = Vec::new();
         self.polled_ms = now_ms;
-        let has_change = match self.outcome.as_mut().map(Receiver::try_recv) {
-            Some(Err(TryRecvError::Empty)) => return answers,
-            Some(Ok(Outcome::Done)) | None => self.advance(&mut answers),
-            Some(_) => true,
-        };
-        self.outcome = has_change.then(|| {
-            self.metadata
-                .ask(Change::ChangeFilters(self.change.clone()))
-        });
+        match self.outcome.as_mut().map(Receiver::try_recv) {
+            Some(Err(TryRecvError::Empty)) => {}
+            Some(Ok(Outcome::Done)) | None => {
+                self.outcome = None;
+                self.finish_batches(&mut answers);
+                if self.current.has_keys() {
+                    self.prepare_change();
+                    self.submit_change();
+                }
+            }
+            Some(_) => self.submit_change(),
+        }
         answers
     }
 
-    /// Answers the batches that are in force, and makes the next change. Returns whether there is
-    /// one.
-    fn advance(&mut self, answers: &mut Vec<Ready>) -> bool {
+    /// Answers the requests of the batches that are in force, until the current batch has keys to
+    /// submit or no batch is left.
+    fn finish_batches(&mut self, answers: &mut Vec<RequestStatus>) {
         while !self.current.has_keys() {
-            let waiting = take(&mut self.current.waiting).into_iter();
-            answers.extend(waiting.map(|(session, seq)| (session, seq, Status::Done)));
+            for (session, seq) in take(&mut self.current.waiting) {
+                answers.push(RequestStatus {
+                    session,
+                    seq,
+                    status: Status::Done,
+                });
+            }
             if !self.next.has_keys() && self.next.waiting.is_empty() {
-                return false;
+                return;
             }
             self.current = take(&mut self.next);
         }
-        let first = |keys: &mut BTreeSet<_>, count| {
-            std::iter::from_fn(|| keys.pop_first())
-                .take(count)
-                .collect()
-        };
-        self.change.number += 1;
-        self.change.added = first(&mut self.current.added, ChangeFilters::KEYS_MAX);
-        self.change.removed = first(
-            &mut self.current.removed,
-            ChangeFilters::KEYS_MAX - self.change.added.len(),
-        );
-        true
     }
+
+    /// Moves as many keys from the current batch into a new change as that can have.
+    fn prepare_change(&mut self) {
+        self.change.number += 1;
+        self.change.added = take_first(&mut self.current.added, ChangeFilters::KEYS_MAX);
+        let room = ChangeFilters::KEYS_MAX - self.change.added.len();
+        self.change.removed = take_first(&mut self.current.removed, room);
+    }
+
+    fn submit_change(&mut self) {
+        let change = Change::ChangeFilters(self.change.clone());
+        self.outcome = Some(self.metadata.ask(change));
+    }
+}
+
+/// Removes and returns the first `count` keys, or all if there are fewer.
+fn take_first(keys: &mut BTreeSet<RoutingKey>, count: usize) -> Vec<RoutingKey> {
+    std::iter::from_fn(|| keys.pop_first())
+        .take(count)
+        .collect()
 }

@@ -10,14 +10,17 @@ use warren_machines::base::{
 };
 use warren_proto::record::{Command, Exit};
 
+/// The state machine of an inbox, which has no state beyond the base of all machines.
 #[derive(Clone, Debug)]
-pub(super) struct InboxMachine(Base);
+pub(super) struct InboxMachine {
+    base: Base,
+}
 
 impl InboxMachine {
     /// Leaves a session's call to the driver, which answers it.
     fn pass_call_on(&self, slot: u32, seq: u64, request: &[u8], out: &mut Vec<Effect>) {
         out.push(Effect::Called {
-            session: self.0.session(slot),
+            session: self.base.session(slot),
             seq,
             request: Bytes::copy_from_slice(request),
         });
@@ -26,21 +29,24 @@ impl InboxMachine {
 
 impl Rules for InboxMachine {
     fn from_base(base: Base) -> Self {
-        Self(base)
+        Self { base }
     }
 
     fn base(&self) -> &Base {
-        &self.0
+        &self.base
     }
 
     fn base_mut(&mut self) -> &mut Base {
-        &mut self.0
+        &mut self.base
     }
 
     fn publish(&mut self, _: u32, message: &Arrival<'_>, out: &mut Vec<Effect>) -> Verdict {
-        if self.0.record_if_new(&message.stored, message.log_ref.index) {
-            self.0.totals.published += 1;
-            self.0
+        if self
+            .base
+            .record_if_new(&message.stored, message.log_ref.index)
+        {
+            self.base.totals.published += 1;
+            self.base
                 .exits()
                 .remove(Leaving::Untracked(1), Exit::Acknowledged);
             out.push(Effect::FanOut(message.log_ref));
@@ -89,14 +95,14 @@ impl Rules for InboxMachine {
     fn write_state(&self, _: &mut Writer, _: &Positions) {}
 
     fn read_state(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
-        self.0.finish_restore(input, std::iter::empty())
+        self.base.finish_restore(input, std::iter::empty())
     }
 
     fn open_backup(&self, base: Base) -> AnyMachine {
-        Box::new(Self(base))
+        Box::new(Self { base })
     }
 
     fn read_backup(&self) -> Box<dyn BackupReader> {
-        self.0.backup_reader(std::iter::empty())
+        self.base.backup_reader(std::iter::empty())
     }
 }

@@ -1,5 +1,5 @@
-//! What outlives its connections, for each user and for the whole store. What only a connection
-//! holds is on its own account.
+//! Counts the memory and the payloads that outlive connections, for each user and for the whole
+//! store. What only a connection holds is on that connection's account.
 //!
 //! Each account has its limit to itself, and a full one only refuses what would add to it. The
 //! sizes are estimates that do not depend on the build, because all replicas must refuse the same
@@ -13,19 +13,27 @@ use serde::{Deserialize, Serialize};
 use super::{Store, StoreMachine};
 use crate::wire::Limits;
 
-/// For a message that the store keeps, and for a name with its places in the indexes.
+/// The estimated memory of a message that the store keeps, in bytes.
 pub(super) const MESSAGE_BYTES: u64 = 160;
+
+/// The estimated memory of a name's entries in the indexes, without its text.
 const NAME_BYTES: u64 = 160;
-/// For a message's place in a backlog, whose list may be half empty, and for its entry in
-/// [`Charges`].
+
+/// The estimated memory of a message's slot in a backlog, whose list may be half empty.
 const COPY_BYTES: u64 = 32;
+
+/// The estimated memory of a message's entry in [`Charges`].
 const CHARGE_BYTES: u64 = 48;
-/// For a session, and again for its backlog.
+
+/// The estimated memory of a session. Its backlog counts as much again.
 pub(super) const SESSION_BYTES: u64 = 512;
-/// For a subscription beyond its name: its places among the subscribers and in the metadata.
+
+/// The estimated memory of a subscription without its name: its entries among the subscribers and
+/// in the metadata.
 pub(super) const FILTER_BYTES: u64 = 224;
 
-/// All are in bytes of memory, unless they are named as payloads.
+/// A kind of usage that has a limit of its own. An account counts bytes of memory, or bytes of
+/// publish payloads if its name says so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Account {
     /// Persistent sessions with their subscriptions, and other sessions without a connection.
@@ -36,15 +44,18 @@ pub enum Account {
     RetainedPayloads,
     /// The wills that have not reached all their queues.
     Wills,
+    /// The payloads of the wills that have not reached all their queues.
     WillPayloads,
-    /// The same for forwarded publishes.
+    /// The forwarded publishes that have not reached all their queues.
     Forwards,
     /// The messages for sessions that drop some at a limit. A user pays once for a message that
     /// several of them have.
     Backlog,
+    /// The payloads of the messages for sessions that drop some at a limit.
     BacklogPayloads,
-    /// The same for sessions that refuse messages at a limit.
+    /// The messages for sessions that refuse new ones at a limit.
     KeptBacklog,
+    /// The payloads of the messages for sessions that refuse new ones at a limit.
     KeptPayloads,
 }
 
@@ -52,6 +63,7 @@ pub enum Account {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Payer {
     pub(super) user: u64,
+    /// Whether the backlog refuses new messages at a limit, which puts it on other accounts.
     pub(super) refuses: bool,
 }
 
@@ -67,6 +79,7 @@ pub(super) struct Charges {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage([u64; Account::KeptPayloads as usize + 1]);
 
+/// The usage of the whole store, and of each user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Accounts {
     pub(super) total: Usage,
@@ -74,17 +87,18 @@ pub(super) struct Accounts {
     users: BTreeMap<u64, Usage>,
 }
 
-/// What a name of this length costs.
-pub(super) fn name(len: usize) -> u64 {
+/// The estimated memory of a name of `len` bytes, with its entries in the indexes.
+pub(super) fn name_bytes(len: usize) -> u64 {
     NAME_BYTES + 2 * len as u64
 }
 
 impl Usage {
-    pub(super) fn of(parts: impl IntoIterator<Item = (Account, u64)>) -> Self {
+    /// A usage that has these amounts on these accounts, and nothing on the others.
+    pub(super) fn from_amounts(amounts: impl IntoIterator<Item = (Account, u64)>) -> Self {
         let mut usage = Self::default();
-        parts
-            .into_iter()
-            .for_each(|(account, amount)| usage[account] += amount);
+        for (account, amount) in amounts {
+            usage[account] += amount;
+        }
         usage
     }
 }
@@ -104,14 +118,14 @@ impl IndexMut<Account> for Usage {
 }
 
 impl Charges {
-    /// Must be called when a backlog gets the message with this number, whose publish payload has
-    /// `len` bytes.
+    /// Charges the payer for one backlog's copy of a message whose publish payload has `len` bytes.
     pub(super) fn add(&mut self, payer: Payer, message: u64, len: u32) {
         let copies = self.copies.entry((message, payer)).or_default();
         *copies += 1;
         self.accounts.add(payer.user, payer.cost(len, *copies == 1));
     }
 
+    /// Refunds the payer for one backlog's copy of a message whose publish payload has `len` bytes.
     pub(super) fn remove(&mut self, payer: Payer, message: u64, len: u32) {
         let copies = self
             .copies
@@ -127,26 +141,33 @@ impl Charges {
 }
 
 impl Payer {
+    /// What one backlog's copy of a message costs. Only one of a payer's copies pays for the
+    /// message itself, and for its payload of `len` bytes.
     fn cost(self, len: u32, is_only_copy: bool) -> Usage {
-        let [memory, payloads] = match self.refuses {
-            true => [Account::KeptBacklog, Account::KeptPayloads],
-            false => [Account::Backlog, Account::BacklogPayloads],
+        let (memory, payloads) = if self.refuses {
+            (Account::KeptBacklog, Account::KeptPayloads)
+        } else {
+            (Account::Backlog, Account::BacklogPayloads)
         };
-        let once = u64::from(is_only_copy);
-        Usage::of([
-            (memory, COPY_BYTES + once * (MESSAGE_BYTES + CHARGE_BYTES)),
-            (payloads, once * u64::from(len)),
-        ])
+
+        let mut usage = Usage::default();
+        usage[memory] = COPY_BYTES;
+        if is_only_copy {
+            usage[memory] += MESSAGE_BYTES + CHARGE_BYTES;
+            usage[payloads] = len.into();
+        }
+        usage
     }
 }
 
 impl Accounts {
     /// Whether the user must add nothing to this account of memory.
     pub(super) fn is_full(&self, user: u64, account: Account, limits: &Limits) -> bool {
-        self.total[account] >= limits.memory || self.of(user, account) >= limits.user_memory
+        self.total[account] >= limits.memory || self.used_by(user, account) >= limits.user_memory
     }
 
-    pub(super) fn of(&self, user: u64, account: Account) -> u64 {
+    /// How much a user has on an account.
+    pub(super) fn used_by(&self, user: u64, account: Account) -> u64 {
         self.users.get(&user).map_or(0, |usage| usage[account])
     }
 
@@ -158,31 +179,34 @@ impl Accounts {
         self.change(user, usage, |sum, amount| sum - amount);
     }
 
-    fn change(&mut self, user: u64, usage: Usage, by: fn(u64, u64) -> u64) {
-        let own = self.users.entry(user).or_default();
-        for sums in [&mut *own, &mut self.total] {
-            sums.0
-                .iter_mut()
-                .zip(usage.0)
-                .for_each(|(sum, amount)| *sum = by(*sum, amount));
+    /// Combines `usage` with the user's sums and with the totals, account by account.
+    fn change(&mut self, user: u64, usage: Usage, combine: fn(u64, u64) -> u64) {
+        let user_usage = self.users.entry(user).or_default();
+        for Usage(sums) in [&mut *user_usage, &mut self.total] {
+            for (sum, amount) in sums.iter_mut().zip(usage.0) {
+                *sum = combine(*sum, amount);
+            }
         }
-        if *own == Usage::default() {
+        if *user_usage == Usage::default() {
             self.users.remove(&user);
         }
     }
 }
 
 impl Store {
+    /// Whether the user or the whole store has reached the limit for this account of memory.
     pub(super) fn is_full(&self, user: u64, account: Account) -> bool {
         self.accounts.is_full(user, account, &self.limits)
     }
 }
 
 impl StoreMachine {
-    /// The sums of all users.
+    /// The usage of all users together, with that of the backlogs' messages.
     pub(super) fn usage(&self) -> Usage {
-        let own = self.store.accounts.total;
-        let backlogs = self.messages.charges.accounts.total;
-        Usage(std::array::from_fn(|at| own.0[at] + backlogs.0[at]))
+        let Usage(of_store) = self.store.accounts.total;
+        let Usage(of_backlogs) = self.messages.charges.accounts.total;
+        Usage(std::array::from_fn(|account| {
+            of_store[account] + of_backlogs[account]
+        }))
     }
 }

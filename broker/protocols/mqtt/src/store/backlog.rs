@@ -18,22 +18,25 @@ use warren_model::mqtt::Qos;
 use warren_model::name::{ClientId, RoutingKey};
 use warren_proto::record::{Exit, SessionId};
 
-use super::Store;
 use super::accounts::{self, Account, FILTER_BYTES, Payer, SESSION_BYTES};
 use super::messages::Messages;
 use super::retained::PAGE_KEYS;
+use super::{MissingMessage, Store};
 use crate::names::{SESSION_IDS, session_queue};
 use crate::wire::{self as mqtt, Handout, Limits, Subscription};
 
 /// No further delivery is made while the unfinished ones have this size.
 const SENT_BYTES_MAX: u64 = 4 << 20;
 
+/// What the store keeps for one persistent session: its subscriptions, the messages that wait
+/// for it, and its unfinished deliveries.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Backlog {
     subscriptions: BTreeMap<RoutingKey, Subscription>,
-    /// They go before the waiting messages that are younger than their subscriptions.
+    /// The pending searches for retained messages. Each goes before the waiting messages that are
+    /// younger than its subscription.
     lookups: VecDeque<Lookup>,
-    /// The memory of both.
+    /// The estimated memory of `subscriptions` and `lookups`, in bytes.
     filter_bytes: u64,
     waiting: VecDeque<Item>,
     /// The size of the waiting messages' bodies.
@@ -41,24 +44,26 @@ pub(super) struct Backlog {
     payer: Payer,
     /// When the first waiting message has expired, in milliseconds since 1970.
     head_expires_ms: Option<u64>,
-    /// Ascending by number.
+    /// The unfinished deliveries, ascending by number.
     sent: VecDeque<Sent>,
+    /// The size of the publish payloads in `sent`.
     sent_bytes: u64,
+    /// The number of the latest delivery.
     last_delivery: u64,
-    /// See [`mqtt::Settle::credit`]; 0 without an owner.
+    /// The most deliveries that may be unfinished, as the owner has last said; 0 without an owner.
     credit: u32,
     /// After a restore, the client may hold the packet ids of the deliveries up to this one for
     /// messages that the backup lacks.
     doubtful_upto: u64,
-    /// How many messages it has not got because of a limit, or because they had QoS 0 and it was
-    /// absent.
+    /// How many messages the session has not got because of a limit, or because they had QoS 0
+    /// and the client was absent.
     pub(super) dropped: u64,
     /// `None` unless the policies for the name of the session's queue set anything that applies to
     /// it.
     policy: Option<Box<Policy>>,
     /// The version of the store's settings that `policy` is from.
     policy_version: u64,
-    /// Whether it is among those that the next entries go on with.
+    /// Whether the session is in `Store::due`, so that later entries continue to serve it.
     pub(super) is_due: bool,
 }
 
@@ -72,6 +77,7 @@ pub(super) struct Item {
     is_retained: bool,
 }
 
+/// An unfinished delivery.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Sent {
     number: u64,
@@ -92,6 +98,7 @@ struct Lookup {
     before: u64,
 }
 
+/// What the policies set for a session, as they would for its queue in RabbitMQ.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Policy {
     len_max: Option<u64>,
@@ -102,8 +109,52 @@ struct Policy {
     dead_letters: Option<Route>,
 }
 
+/// The limits for the messages that wait in a backlog; `None`: no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct BacklogLimits {
+    pub(super) len_max: Option<u64>,
+    /// For the total size of the messages' bodies.
+    pub(super) bytes_max: Option<u64>,
+}
+
+/// How much a backlog contains.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct BacklogLengths {
+    /// The number of waiting messages.
+    pub(super) waiting: u64,
+    /// The size of the waiting messages' bodies.
+    pub(super) waiting_bytes: u64,
+    /// The number of unfinished deliveries.
+    pub(super) sent: u64,
+}
+
+/// How far [`Backlog::serve`] has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Served {
+    Completely,
+    /// The entry has run out of steps, or other sessions have to be served first.
+    Partly,
+}
+
+/// What a client has said about a delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Settlement {
+    /// PUBREC: the client has the message, and still holds the packet id.
+    Received,
+    Done,
+    Rejected,
+}
+
+/// What a change of a subscription does to the lookup for its filter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LookupChange {
+    End,
+    Restart,
+}
+
 impl Policy {
-    fn of(settings: Arguments, queue: &str) -> Self {
+    /// Takes what applies to a session from the settings for the queue named `queue`.
+    fn from_settings(settings: Arguments, queue: &str) -> Self {
         let Arguments {
             len_max,
             bytes_max,
@@ -140,9 +191,9 @@ impl Item {
     }
 }
 
-/// What a subscription or a lookup costs.
+/// The estimated memory of a subscription or a lookup with this binding key, in bytes.
 fn filter_bytes(key: &str) -> u64 {
-    accounts::name(key.len()) + FILTER_BYTES
+    accounts::name_bytes(key.len()) + FILTER_BYTES
 }
 
 impl Backlog {
@@ -156,61 +207,81 @@ impl Backlog {
         self.subscriptions.contains_key(key)
     }
 
-    /// Adds, replaces or removes subscriptions. New ones get the retained messages below
-    /// `next_number`.
+    /// Adds or replaces subscriptions, and removes those that are given as `None`. New ones get
+    /// the retained messages whose numbers are below `next_number`.
     pub(super) fn subscribe(
         &mut self,
         changes: &[(RoutingKey, Option<Subscription>)],
         next_number: u64,
     ) {
-        // The filters whose lookups end, each with whether a new one begins.
-        let mut renewed = BTreeMap::new();
+        let mut lookup_changes = BTreeMap::new();
         for (key, subscription) in changes {
-            let was_known = match subscription {
-                Some(subscription) => self
-                    .subscriptions
-                    .insert(key.clone(), *subscription)
-                    .is_some(),
-                None => self.subscriptions.remove(key).is_some(),
+            let Some(subscription) = subscription else {
+                if self.subscriptions.remove(key).is_some() {
+                    self.filter_bytes -= filter_bytes(key);
+                }
+                lookup_changes.insert(key, LookupChange::End);
+                continue;
             };
-            self.filter_bytes += filter_bytes(key) * u64::from(subscription.is_some());
-            self.filter_bytes -= filter_bytes(key) * u64::from(was_known);
-            let handling = subscription.map(|subscription| subscription.options.retain_handling);
-            if matches!(
-                (handling, was_known),
-                (None | Some(0), _) | (Some(1), false)
-            ) {
-                renewed.insert(key, handling.is_some() && next_number > 0);
+
+            let is_new = self
+                .subscriptions
+                .insert(key.clone(), *subscription)
+                .is_none();
+            if is_new {
+                self.filter_bytes += filter_bytes(key);
+            }
+            if subscription.options.wants_retained(is_new) {
+                let change = if next_number > 0 {
+                    LookupChange::Restart
+                } else {
+                    LookupChange::End
+                };
+                lookup_changes.insert(key, change);
             }
         }
+
         self.lookups.retain(|lookup| {
-            let has_ended = renewed.contains_key(&lookup.key);
-            self.filter_bytes -= filter_bytes(&lookup.key) * u64::from(has_ended);
+            let has_ended = lookup_changes.contains_key(&lookup.key);
+            if has_ended {
+                self.filter_bytes -= filter_bytes(&lookup.key);
+            }
             !has_ended
         });
-        for (key, _) in changes
-            .iter()
-            .filter(|(key, _)| renewed.remove(key) == Some(true))
-        {
-            self.lookups.push_back(Lookup {
-                key: key.clone(),
-                from: RoutingKey::default(),
-                before: next_number,
-            });
-            self.filter_bytes += filter_bytes(key);
+
+        // The lookups begin in the order of the request, once for each filter.
+        for (key, _) in changes {
+            let change = lookup_changes.remove(key);
+            if change == Some(LookupChange::Restart) {
+                self.lookups.push_back(Lookup {
+                    key: key.clone(),
+                    from: RoutingKey::default(),
+                    before: next_number,
+                });
+                self.filter_bytes += filter_bytes(key);
+            }
         }
     }
 
-    /// How many messages wait, the size of their bodies, and how many deliveries are unfinished.
-    pub(super) fn lengths(&self) -> (u64, u64, u64) {
-        (self.waiting.len() as u64, self.size, self.sent.len() as u64)
+    pub(super) fn lengths(&self) -> BacklogLengths {
+        BacklogLengths {
+            waiting: self.waiting.len() as u64,
+            waiting_bytes: self.size,
+            sent: self.sent.len() as u64,
+        }
     }
 
+    /// The size of the publish payloads of the unfinished deliveries.
+    pub(super) fn sent_bytes(&self) -> u64 {
+        self.sent_bytes
+    }
+
+    /// Whether the backlog has neither subscriptions, nor messages, nor unfinished deliveries.
     pub(super) fn is_empty(&self) -> bool {
         self.subscriptions.is_empty() && self.waiting.is_empty() && self.sent.is_empty()
     }
 
-    /// All its messages, in their order.
+    /// All messages of the backlog in their order: those that were sent, then those that wait.
     pub(super) fn items(&self) -> impl Iterator<Item = Item> {
         self.sent
             .iter()
@@ -219,103 +290,120 @@ impl Backlog {
     }
 
     /// The numbers of the deliveries that wait for PUBCOMP.
-    pub(super) fn received(&self) -> impl Iterator<Item = u64> {
+    pub(super) fn awaiting_pubcomp(&self) -> impl Iterator<Item = u64> {
         self.sent
             .iter()
             .filter(|sent| sent.item.is_none())
             .map(|sent| sent.number)
     }
 
-    /// Must be called when it is restored from a backup.
-    pub(super) fn doubt_ids(&mut self) {
+    /// Records that the backlog is restored from a backup, so that the client may hold any packet
+    /// id for a message that the backup lacks.
+    pub(super) fn mark_packet_ids_doubtful(&mut self) {
         self.doubtful_upto = self.last_delivery + SESSION_IDS;
     }
 
+    /// Whether the backlog was restored from a backup.
     pub(super) fn is_restored(&self) -> bool {
         self.doubtful_upto > 0
     }
 
+    /// When the first waiting message expires, in milliseconds since 1970.
     pub(super) fn head_expires_ms(&self) -> Option<u64> {
         self.head_expires_ms
     }
 
-    /// The longest time for which its policy lets it outlive a connection.
+    /// The longest time for which the session's policy lets it outlive a connection.
     pub(super) fn expires_ms(&self) -> Option<u64> {
         self.policy.as_ref()?.expires_ms
     }
 
-    /// What it adds to the account for sessions.
+    /// What the backlog adds to the account for sessions, in bytes.
     pub(super) fn memory(&self) -> u64 {
         SESSION_BYTES + self.filter_bytes
     }
 
-    /// Puts its messages on the accounts, which a snapshot leaves out. Returns false if one of them
-    /// is missing.
-    pub(super) fn finish_restore(&self, messages: &mut Messages) -> bool {
-        self.items().all(|item| {
-            messages
-                .find(item.message)
-                .is_some()
-                .then(|| messages.charge(self.payer, item.message))
-                .is_some()
-        })
+    /// Puts the backlog's messages on the accounts, which a snapshot leaves out.
+    pub(super) fn finish_restore(&self, messages: &mut Messages) -> Result<(), MissingMessage> {
+        for item in self.items() {
+            if messages.find(item.message).is_none() {
+                return Err(MissingMessage);
+            }
+            messages.charge(self.payer, item.message);
+        }
+        Ok(())
     }
 
-    /// Its policy's limits for the number and the size of its waiting messages.
-    fn own_limits(&self) -> [Option<u64>; 2] {
-        self.policy
-            .as_ref()
-            .map_or([None; 2], |policy| [policy.len_max, policy.bytes_max])
+    /// The limits that the session's policy sets for the waiting messages.
+    fn policy_limits(&self) -> BacklogLimits {
+        let Some(policy) = &self.policy else {
+            return BacklogLimits::default();
+        };
+        BacklogLimits {
+            len_max: policy.len_max,
+            bytes_max: policy.bytes_max,
+        }
     }
 
-    pub(super) fn has_own_limits(&self) -> bool {
-        self.own_limits() != [None; 2]
+    pub(super) fn has_policy_limits(&self) -> bool {
+        self.policy_limits() != BacklogLimits::default()
     }
 
-    /// Those in force while it is absent.
-    pub(super) fn limits(&self, defaults: &Limits) -> [Option<u64>; 2] {
-        let [len_max, bytes_max] = self.own_limits();
-        [
-            len_max.or(Some(defaults.absent_len)),
-            bytes_max.or(Some(defaults.absent_bytes)),
-        ]
+    /// The limits while the client is absent: those of its policy, or else the store's defaults.
+    pub(super) fn limits_while_absent(&self, defaults: &Limits) -> BacklogLimits {
+        let limits = self.policy_limits();
+        BacklogLimits {
+            len_max: limits.len_max.or(Some(defaults.absent_len)),
+            bytes_max: limits.bytes_max.or(Some(defaults.absent_bytes)),
+        }
     }
 
-    /// Whether it refuses messages when it is full.
-    pub(super) fn refuses(&self) -> bool {
+    /// Whether the session's policy refuses new messages at a limit, instead of dropping old ones.
+    pub(super) fn refuses_when_full(&self) -> bool {
         self.policy
             .as_ref()
             .is_some_and(|policy| policy.overflow != Overflow::DropHead)
     }
 
-    /// Whether a message with a body of this size would have to wait, and exceed a limit.
+    /// Whether a message with a body of `size` bytes would have to wait, and exceed a limit.
     pub(super) fn is_full(&self, size: u32, messages: &Messages, limits: &Limits) -> bool {
-        let goes_at_once = self.waiting.is_empty() && self.lookups.is_empty() && self.has_credit();
+        let goes_at_once = !self.has_unsent() && self.has_credit();
+        if goes_at_once {
+            return false;
+        }
+        if self.would_exceed(self.limits_while_absent(limits), 1, size.into()) {
+            return true;
+        }
+        if !self.refuses_when_full() {
+            return false;
+        }
+
+        // A session that drops nothing has to refuse when its user's accounts are full.
         let accounts = &messages.charges.accounts;
         let user = self.payer.user;
-        let has_no_room = || {
-            accounts.is_full(user, Account::KeptBacklog, limits)
-                || accounts.of(user, Account::KeptPayloads) >= limits.user_bytes
-        };
-        !goes_at_once
-            && (self.exceeds(self.limits(limits), [1, size.into()])
-                || (self.refuses() && has_no_room()))
+        accounts.is_full(user, Account::KeptBacklog, limits)
+            || accounts.used_by(user, Account::KeptPayloads) >= limits.user_bytes
     }
 
-    /// How much a full account can take from it, as a number of messages or of bytes; 0 only if
-    /// that is nothing.
-    pub(super) fn weight(&self, account: Account, has_owner: bool) -> u64 {
+    /// How much the backlog can drop to relieve a full account, as a number of messages or of
+    /// bytes; 0 only if it can drop nothing.
+    pub(super) fn droppable_amount(&self, account: Account, has_owner: bool) -> u64 {
+        if self.payer.refuses {
+            return 0;
+        }
+
         let len = self.waiting.len() as u64;
+        // The deliveries to a connected client are not dropped.
         let sent_bytes = if has_owner { 0 } else { self.sent_bytes };
-        match account {
-            _ if self.payer.refuses => 0,
-            Account::BacklogPayloads => len + self.size + sent_bytes,
-            _ => len + sent_bytes.min(1),
+        if account == Account::BacklogPayloads {
+            len + self.size + sent_bytes
+        } else {
+            len + sent_bytes.min(1)
         }
     }
 
-    /// Drops its oldest waiting message, or else all that were sent. It must have a
-    /// [weight](Backlog::weight).
+    /// Drops the oldest waiting message, or all that were sent if none waits. The backlog must have
+    /// [something to drop](Backlog::droppable_amount).
     pub(super) fn shed(&mut self, messages: &mut Messages) {
         if self.waiting.is_empty() {
             self.dropped += self.items().count() as u64;
@@ -324,15 +412,23 @@ impl Backlog {
         self.drop_head(Reason::MaxLen, messages);
     }
 
-    fn exceeds(
-        &self,
-        [len_max, bytes_max]: [Option<u64>; 2],
-        [more_len, more_size]: [u64; 2],
-    ) -> bool {
-        len_max.is_some_and(|max| self.waiting.len() as u64 + more_len > max)
-            || bytes_max.is_some_and(|max| self.size + more_size > max)
+    /// Whether the waiting messages would exceed a limit with `more_len` further messages, whose
+    /// bodies have `more_bytes` in all.
+    fn would_exceed(&self, limits: BacklogLimits, more_len: u64, more_bytes: u64) -> bool {
+        limits
+            .len_max
+            .is_some_and(|max| self.waiting.len() as u64 + more_len > max)
+            || limits
+                .bytes_max
+                .is_some_and(|max| self.size + more_bytes > max)
     }
 
+    /// Whether a message waits, or a lookup may find one.
+    fn has_unsent(&self) -> bool {
+        !self.waiting.is_empty() || !self.lookups.is_empty()
+    }
+
+    /// Whether the owner's credit, the size limit and the packet ids allow another delivery.
     fn has_credit(&self) -> bool {
         let has_free_id = self
             .sent
@@ -341,31 +437,33 @@ impl Backlog {
         self.sent.len() < self.credit as usize && self.sent_bytes < SENT_BYTES_MAX && has_free_id
     }
 
-    /// Adds a message at the end, as a new holder of it.
+    /// Appends a message to the waiting ones, and makes the backlog a holder of it.
     pub(super) fn push(&mut self, item: Item, messages: &mut Messages) {
-        messages.share(item.message);
+        messages.add_holder(item.message);
         messages.charge(self.payer, item.message);
         self.size += u64::from(messages.get(item.message).size);
         self.waiting.push_back(item);
     }
 
-    /// Counts a message that the session does not get. If it is refused, its policy may make a dead
+    /// Counts a message as dropped that the session subscribes to, but does not get.
+    pub(super) fn skip_message(&mut self, message: u64, messages: &mut Messages) {
+        messages.add_holder(message);
+        self.dropped += 1;
+        messages.release_holder(message, Exit::MaxLen);
+    }
+
+    /// Refuses a message because the backlog is full. The policy `reject-publish-dlx` makes a dead
     /// letter of it.
-    pub(super) fn pass_over(&mut self, message: u64, is_refused: bool, messages: &mut Messages) {
+    pub(super) fn refuse_message(&mut self, message: u64, messages: &mut Messages) {
         let overflow = self.policy.as_ref().map(|policy| policy.overflow);
-        if is_refused && overflow != Some(Overflow::RejectPublishDlx) {
-            return;
-        }
-        messages.share(message);
-        match overflow.filter(|_| is_refused) {
-            Some(_) => self.discard(message, Reason::MaxLen, messages),
-            None => {
-                self.dropped += 1;
-                messages.release(message, Exit::MaxLen);
-            }
+        if overflow == Some(Overflow::RejectPublishDlx) {
+            messages.add_holder(message);
+            self.discard(message, Reason::MaxLen, messages);
         }
     }
 
+    /// Removes the first waiting message from the list. The backlog still holds it, and pays for
+    /// it.
     fn pop(&mut self, messages: &Messages) -> Option<Item> {
         let item = self.waiting.pop_front()?;
         self.size -= u64::from(messages.get(item.message).size);
@@ -384,41 +482,48 @@ impl Backlog {
         self.discard(item.message, reason, messages);
     }
 
-    /// Ends a holder, or makes a dead letter of it if the policy has an exchange for that.
+    /// Ends the backlog's holding of a message, which becomes a dead letter if the policy has a
+    /// dead-letter exchange.
     fn discard(&mut self, message: u64, reason: Reason, messages: &mut Messages) {
-        self.dropped += u64::from(reason == Reason::MaxLen);
-        match (
-            self.policy
-                .as_ref()
-                .and_then(|policy| policy.dead_letters.clone()),
-            reason,
-        ) {
-            (Some(route), _) => _ = messages.send_on(message, reason, route),
-            (None, Reason::Expired) => messages.release(message, Exit::Expired),
-            (None, Reason::MaxLen) => messages.release(message, Exit::MaxLen),
-            (None, Reason::Rejected | Reason::DeliveryLimit) => {
-                messages.release(message, Exit::Rejected)
-            }
+        if reason == Reason::MaxLen {
+            self.dropped += 1;
         }
+
+        if let Some(policy) = &self.policy
+            && let Some(route) = &policy.dead_letters
+        {
+            messages.dead_letter_holder(message, reason, route.clone());
+            return;
+        }
+        let exit = match reason {
+            Reason::Expired => Exit::Expired,
+            Reason::MaxLen => Exit::MaxLen,
+            Reason::Rejected | Reason::DeliveryLimit => Exit::Rejected,
+        };
+        messages.release_holder(message, exit);
     }
 
-    /// Follows its policy, drops what has expired, sends what there is credit for, and obeys its
-    /// limits. Returns false if the entry has had too few steps left for that.
+    /// Applies the latest policies, drops the messages that have expired, sends those that the
+    /// owner has credit for, and drops those that exceed a limit.
     pub(super) fn serve(
         &mut self,
-        (id, user, owner): (&ClientId, u64, Option<SessionId>),
+        id: &ClientId,
+        user: u64,
+        owner: Option<SessionId>,
         messages: &mut Messages,
         store: &Store,
-    ) -> bool {
-        self.follow_policies((id, user), messages, store);
-        let limits = if owner.is_none() {
-            self.limits(&store.limits)
+    ) -> Served {
+        self.follow_policies(id, user, messages, store);
+        let limits = if self.refuses_when_full() {
+            BacklogLimits::default()
+        } else if owner.is_none() {
+            self.limits_while_absent(&store.limits)
         } else {
-            self.own_limits()
+            self.policy_limits()
         };
-        let limits = if self.refuses() { [None; 2] } else { limits };
-        // A lookup that finds nothing takes turns with the other sessions.
-        for step in 0.. {
+
+        let mut steps = 0;
+        loop {
             self.head_expires_ms = self
                 .waiting
                 .front()
@@ -426,82 +531,96 @@ impl Backlog {
             let has_expired = self
                 .head_expires_ms
                 .is_some_and(|expires_ms| expires_ms <= messages.base.now_ms);
-            let receiver = owner.filter(|_| {
-                self.has_credit() && !(self.lookups.is_empty() && self.waiting.is_empty())
-            });
-            if !has_expired && receiver.is_none() && !self.exceeds(limits, [0; 2]) {
-                break;
-            } else if !messages.has_steps() || step == PAGE_KEYS {
-                return false;
+            let can_send = owner.is_some() && self.has_credit() && self.has_unsent();
+            if !has_expired && !can_send && !self.would_exceed(limits, 0, 0) {
+                return Served::Completely;
             }
-            messages.spend(1);
-            match receiver {
-                _ if has_expired => self.drop_head(Reason::Expired, messages),
-                None => self.drop_head(Reason::MaxLen, messages),
-                Some(session) => {
-                    let before = self
-                        .lookups
-                        .front()
-                        .map_or(u64::MAX, |lookup| lookup.before);
-                    let is_older = self
-                        .waiting
-                        .front()
-                        .is_some_and(|item| item.message < before);
-                    let item = if is_older {
-                        self.pop(messages)
-                    } else {
-                        self.look_up(messages, store)
-                    };
-                    item.into_iter()
-                        .for_each(|item| self.send(session, item, messages));
-                }
+
+            // A lookup that finds nothing takes turns with the other sessions.
+            if !messages.has_steps() || steps == PAGE_KEYS {
+                return Served::Partly;
+            }
+            messages.spend_steps(1);
+            steps += 1;
+
+            if has_expired {
+                self.drop_head(Reason::Expired, messages);
+            } else if can_send && let Some(session) = owner {
+                self.send_next(session, messages, store);
+            } else {
+                self.drop_head(Reason::MaxLen, messages);
             }
         }
-        true
     }
 
-    /// Takes over the latest policies, and moves to the account that they and its user ask for.
+    /// Sends the first waiting message if it is older than the first lookup's subscription.
+    /// Otherwise advances that lookup, and sends what it finds.
+    fn send_next(&mut self, session: SessionId, messages: &mut Messages, store: &Store) {
+        let lookup_end = self
+            .lookups
+            .front()
+            .map_or(u64::MAX, |lookup| lookup.before);
+        let is_older = self
+            .waiting
+            .front()
+            .is_some_and(|item| item.message < lookup_end);
+        let item = if is_older {
+            self.pop(messages)
+        } else {
+            self.next_retained(messages, store)
+        };
+        if let Some(item) = item {
+            self.send(session, item, messages);
+        }
+    }
+
+    /// Applies the latest policies to the backlog, and moves its messages to the accounts that
+    /// follow from those and from its user.
     pub(super) fn follow_policies(
         &mut self,
-        (id, user): (&ClientId, u64),
+        id: &ClientId,
+        user: u64,
         messages: &mut Messages,
         store: &Store,
     ) {
-        if std::mem::replace(&mut self.policy_version, messages.base.config_version)
-            != self.policy_version
-        {
+        if self.policy_version != messages.base.config_version {
+            self.policy_version = messages.base.config_version;
             let queue = session_queue(id, Qos::AtLeastOnce);
-            let policy = Policy::of(store.policies.settings(&queue), &queue);
+            let policy = Policy::from_settings(store.policies.settings(&queue), &queue);
             self.policy = (policy != Policy::default()).then(|| Box::new(policy));
-            messages.spend(store.policies.count());
+            messages.spend_steps(store.policies.count());
         }
+
         let payer = Payer {
             user,
-            refuses: self.refuses(),
+            refuses: self.refuses_when_full(),
         };
-        let former = std::mem::replace(&mut self.payer, payer);
-        for item in self.items().take_while(|_| former != payer) {
-            messages.refund(former, item.message);
-            messages.charge(payer, item.message);
-            messages.spend(1);
+        if payer != self.payer {
+            for item in self.items() {
+                messages.refund(self.payer, item.message);
+                messages.charge(payer, item.message);
+                messages.spend_steps(1);
+            }
+            self.payer = payer;
         }
     }
 
+    /// When a waiting message expires, by its own expiry or the policy's TTL, in milliseconds since
+    /// 1970. The policy's TTL does not apply to a retained message.
     fn expiry_of(&self, item: Item, messages: &Messages) -> Option<u64> {
         let kept = messages.get(item.message);
-        let ttl_ms = self
-            .policy
-            .as_ref()
-            .and_then(|policy| policy.ttl_ms)
-            .filter(|_| !item.is_retained);
-        let expires_ms = ttl_ms.map_or(u64::MAX, |ttl_ms| {
-            kept.time_ms.saturating_add(ttl_ms.max(1))
-        });
-        Some(expires_ms.min(kept.expires_ms)).filter(|expires_ms| *expires_ms < u64::MAX)
+        let mut expires_ms = kept.expires_ms;
+        if !item.is_retained
+            && let Some(policy) = &self.policy
+            && let Some(ttl_ms) = policy.ttl_ms
+        {
+            expires_ms = expires_ms.min(kept.time_ms.saturating_add(ttl_ms.max(1)));
+        }
+        (expires_ms < u64::MAX).then_some(expires_ms)
     }
 
     /// Visits one retained message for the first lookup. Returns it if the session has to get it.
-    fn look_up(&mut self, messages: &mut Messages, store: &Store) -> Option<Item> {
+    fn next_retained(&mut self, messages: &mut Messages, store: &Store) -> Option<Item> {
         let lookup = self.lookups.front_mut()?;
         let subscription = self.subscriptions[&lookup.key];
         let mut visited = store.retained_for(&lookup.key, &lookup.from, lookup.before);
@@ -516,10 +635,11 @@ impl Backlog {
             }
         }
         if self.lookups.is_empty() {
+            // Frees the list's memory.
             self.lookups = VecDeque::new();
         }
         let found = found?;
-        messages.share(found.message);
+        messages.add_holder(found.message);
         messages.charge(self.payer, found.message);
         let item = Item::new(found.message, found.qos.min(subscription.options.qos));
         Some(Item {
@@ -529,6 +649,7 @@ impl Backlog {
         })
     }
 
+    /// Delivers a message to the owner, and records the delivery as unfinished.
     fn send(&mut self, session: SessionId, item: Item, messages: &mut Messages) {
         let previous = self
             .sent
@@ -544,15 +665,17 @@ impl Backlog {
         self.sent.push_back(sent);
         self.sent_bytes += u64::from(messages.get(item.message).log_ref.len);
         messages.begin_delivery(item.message);
-        messages
-            .effects
-            .push(self.delivery(session, (sent, item), previous, messages));
+        let effect = self.delivery_effect(session, sent, item, previous, messages);
+        messages.effects.push(effect);
     }
 
-    fn delivery(
+    /// The effect that sends a delivery to the owner. `previous` is the number of the last earlier
+    /// delivery that still has its message, or 0.
+    fn delivery_effect(
         &self,
         session: SessionId,
-        (sent, item): (Sent, Item),
+        sent: Sent,
+        item: Item,
         previous: u64,
         messages: &Messages,
     ) -> Effect {
@@ -567,31 +690,33 @@ impl Backlog {
         handout.to_effect(session, messages.get(item.message).log_ref)
     }
 
-    /// Sends the owner the unfinished deliveries after this one again.
-    pub(super) fn repeat(
+    /// Sends the owner the unfinished deliveries again whose numbers are above `after`.
+    pub(super) fn resend(
         &self,
         session: SessionId,
         after: u64,
         messages: &Messages,
         out: &mut Vec<Effect>,
     ) {
+        if self.credit == 0 {
+            return;
+        }
+
         let mut previous = 0;
-        for (sent, item) in self
-            .sent
-            .iter()
-            .filter(|_| self.credit > 0)
-            .filter_map(|sent| Some((*sent, sent.item?)))
-        {
-            out.extend(
-                (sent.number > after)
-                    .then(|| self.delivery(session, (sent, item), previous, messages)),
-            );
+        for sent in &self.sent {
+            let Some(item) = sent.item else {
+                continue;
+            };
+            if sent.number > after {
+                out.push(self.delivery_effect(session, *sent, item, previous, messages));
+            }
             previous = sent.number;
         }
     }
 
-    /// Takes the message out of the delivery at this position.
-    fn finish(&mut self, at: usize, messages: &mut Messages) -> Option<Item> {
+    /// Takes the message out of the delivery at position `at` of `sent`, and off the accounts. The
+    /// caller has to release it. Returns `None` if PUBREC has taken the message already.
+    fn take_sent_message(&mut self, at: usize, messages: &mut Messages) -> Option<Item> {
         let item = self.sent[at].item.take()?;
         self.sent_bytes -= u64::from(messages.get(item.message).log_ref.len);
         messages.end_delivery(item.message);
@@ -599,66 +724,90 @@ impl Backlog {
         Some(item)
     }
 
+    /// Applies what the owner reports about its deliveries, and takes over its new credit.
     pub(super) fn settle(
         &mut self,
         session: SessionId,
         settle: &mqtt::Settle,
         messages: &mut Messages,
     ) {
-        let lists = [
-            (&settle.received, false, false),
-            (&settle.done, true, false),
-            (&settle.rejected, true, true),
-        ];
-        for (numbers, is_complete, is_rejected) in lists {
-            for number in numbers {
-                let Ok(at) = self.sent.binary_search_by_key(number, |sent| sent.number) else {
-                    continue;
-                };
-                match self.finish(at, messages) {
-                    Some(item) if is_rejected => {
-                        self.discard(item.message, Reason::Rejected, messages)
-                    }
-                    Some(item) => messages.release(item.message, Exit::Acknowledged),
-                    None => {}
-                }
-                if is_complete {
-                    self.sent.remove(at);
-                }
-            }
+        for number in &settle.received {
+            self.settle_one(*number, Settlement::Received, messages);
+        }
+        for number in &settle.done {
+            self.settle_one(*number, Settlement::Done, messages);
+        }
+        for number in &settle.rejected {
+            self.settle_one(*number, Settlement::Rejected, messages);
         }
         self.credit = settle.credit;
-        while let (Some(after), Some(last)) = (settle.unsent_after, self.sent.back().copied())
-            && (last.number > after && !last.is_repeat)
-            && let Some(item) = self.finish(self.sent.len() - 1, messages)
-        {
-            self.sent.pop_back();
-            self.last_delivery -= u64::from(self.last_delivery == last.number);
-            messages.charge(self.payer, item.message);
-            self.size += u64::from(messages.get(item.message).size);
-            self.waiting.push_front(item);
+
+        if let Some(after) = settle.unsent_after {
+            self.requeue_unsent(after, messages);
         }
         if self.sent.is_empty() {
+            // Frees the list's memory.
             self.sent = VecDeque::new();
         }
         if let Some(after) = settle.missing_after {
             let mut effects = std::mem::take(&mut messages.effects);
-            self.repeat(session, after, messages, &mut effects);
+            self.resend(session, after, messages, &mut effects);
             messages.effects = effects;
         }
     }
 
-    /// Must be called when its owner has ended. A message with QoS 0 is never sent twice.
-    pub(super) fn leave(&mut self, messages: &mut Messages) {
+    /// Settles the delivery with this number, unless it is finished already.
+    fn settle_one(&mut self, number: u64, settlement: Settlement, messages: &mut Messages) {
+        let Ok(at) = self.sent.binary_search_by_key(&number, |sent| sent.number) else {
+            return;
+        };
+        if let Some(item) = self.take_sent_message(at, messages) {
+            if settlement == Settlement::Rejected {
+                self.discard(item.message, Reason::Rejected, messages);
+            } else {
+                messages.release_holder(item.message, Exit::Acknowledged);
+            }
+        }
+        if settlement != Settlement::Received {
+            self.sent.remove(at);
+        }
+    }
+
+    /// Turns the deliveries whose numbers are above `after`, which the owner has not passed on to
+    /// its client, back into waiting messages. Stops at one that an earlier owner may have sent.
+    fn requeue_unsent(&mut self, after: u64, messages: &mut Messages) {
+        while let Some(last) = self.sent.back().copied() {
+            if last.number <= after || last.is_repeat {
+                break;
+            }
+            let Some(item) = self.take_sent_message(self.sent.len() - 1, messages) else {
+                break;
+            };
+
+            self.sent.pop_back();
+            if self.last_delivery == last.number {
+                self.last_delivery -= 1;
+            }
+            messages.charge(self.payer, item.message);
+            self.size += u64::from(messages.get(item.message).size);
+            self.waiting.push_front(item);
+        }
+    }
+
+    /// Marks the unfinished deliveries as repeats for the next owner. Those with QoS 0 are removed,
+    /// because such a message is never sent twice.
+    pub(super) fn on_owner_ended(&mut self, messages: &mut Messages) {
         self.credit = 0;
         self.remove_sent(Exit::Acknowledged, messages, |item, _| {
             item.qos == Qos::AtMostOnce
         });
-        self.sent.iter_mut().for_each(|sent| sent.is_repeat = true);
+        for sent in &mut self.sent {
+            sent.is_repeat = true;
+        }
     }
 
-    /// Removes these deliveries. If the client may hold a packet id, the number stays, so that it
-    /// is told to release that.
+    /// Removes the deliveries that `is_gone` selects. If the client may hold a packet id, the
+    /// delivery's number stays, so that the client is told to release that id.
     fn remove_sent(
         &mut self,
         exit: Exit,
@@ -666,37 +815,39 @@ impl Backlog {
         is_gone: impl Fn(Item, LogRef) -> bool,
     ) {
         for at in (0..self.sent.len()).rev() {
-            if self.sent[at]
-                .item
-                .is_some_and(|item| is_gone(item, messages.get(item.message).log_ref))
-                && let Some(item) = self.finish(at, messages)
-            {
-                messages.release(item.message, exit);
-                if item.qos < Qos::ExactlyOnce && self.sent[at].number > self.doubtful_upto {
-                    self.sent.remove(at);
-                }
+            let Some(item) = self.sent[at].item else {
+                continue;
+            };
+            if !is_gone(item, messages.get(item.message).log_ref) {
+                continue;
+            }
+
+            self.take_sent_message(at, messages);
+            messages.release_holder(item.message, exit);
+            let may_hold_id =
+                item.qos == Qos::ExactlyOnce || self.sent[at].number <= self.doubtful_upto;
+            if !may_hold_id {
+                self.sent.remove(at);
             }
         }
     }
 
-    /// Removes these messages, and returns whether any of them was being delivered.
-    pub(super) fn remove(
+    /// Removes the messages that `is_gone` selects, whether they wait or were sent.
+    pub(super) fn remove_messages(
         &mut self,
         exit: Exit,
         messages: &mut Messages,
         is_gone: impl Fn(LogRef) -> bool,
-    ) -> bool {
+    ) {
         for item in std::mem::take(&mut self.waiting) {
             if is_gone(messages.get(item.message).log_ref) {
                 self.size -= u64::from(messages.get(item.message).size);
                 messages.refund(self.payer, item.message);
-                messages.release(item.message, exit);
+                messages.release_holder(item.message, exit);
             } else {
                 self.waiting.push_back(item);
             }
         }
-        let before = self.sent_bytes;
         self.remove_sent(exit, messages, |_, log_ref| is_gone(log_ref));
-        self.sent_bytes < before
     }
 }

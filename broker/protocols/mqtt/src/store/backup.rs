@@ -1,14 +1,14 @@
 //! What a backup has of the store: first the sessions, each with its will, and then all other
 //! messages.
 //!
-//! It has no packet ids. By the restore a client has used its own for other messages, which would
-//! be taken for repeats. And it may hold any of the broker's, so each of those is released before
-//! it is used again: see [`crate::wire::Handout`].
+//! A backup has no packet ids. By the time of a restore, a client has used its own ids for other
+//! messages, which would be taken for repeats. And the client may hold any of the broker's ids, so
+//! each of those is released before it is used again: see [`crate::wire::Handout`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
-use warren_machines::base::LogRef;
+use warren_machines::base::Verdict;
 use warren_machines::base::backup::SavedMessage;
 use warren_model::mqtt::Qos;
 use warren_model::name::ClientId;
@@ -17,11 +17,19 @@ use warren_proto::record::Exit;
 
 use super::backlog::Item;
 use super::fan_out::Unmatched;
-use super::messages::{Messages, Summary};
+use super::messages::{LoggedMessage, Messages};
 use super::{Client, Store, StoreMachine};
 use crate::wire::{Hold, Saved, SavedCopy, SavedSession, Subscribe};
 
+/// One backlog's copy of a message.
+struct BacklogCopy {
+    message: u64,
+    client_id: ClientId,
+    qos: Qos,
+}
+
 impl StoreMachine {
+    /// The sessions that belong in a backup: those that outlive a connection, or have a will.
     fn saved_clients(&self) -> impl Iterator<Item = (&ClientId, &Client)> {
         self.store
             .clients
@@ -29,102 +37,142 @@ impl StoreMachine {
             .filter(|(_, client)| client.expiry_s > 0 || client.will.is_some())
     }
 
-    /// The number of [`StoreMachine::records`].
+    /// The number of [`StoreMachine::records`]. A session and its will share one record.
     pub(super) fn records_len(&self) -> u64 {
-        (self.messages.len()
-            + self
-                .saved_clients()
-                .filter(|(_, client)| client.will.is_none())
-                .count()) as u64
+        let without_will = self
+            .saved_clients()
+            .filter(|(_, client)| client.will.is_none());
+        (self.messages.len() + without_will.count()) as u64
     }
 
+    /// The records of a backup: first the sessions, and then the messages other than wills.
     pub(super) fn records(&self) -> impl Iterator<Item = SavedMessage> + use<> {
-        let mut wills = BTreeSet::new();
-        let mut copies = Vec::new();
-        let mut sessions = Vec::new();
-        for (id, client) in self.saved_clients() {
-            let queues = client
-                .holds
-                .iter()
-                .map(|hold| (hold.queue.clone(), hold.group))
-                .collect();
-            let saved = Saved {
-                session: Some(self.saved_session(id, client)),
-                ..Saved::default()
-            };
-            let will = client.will.as_ref().map(|will| will.message);
-            let log_ref = will
-                .map(|will| self.messages.get(will).log_ref)
-                .unwrap_or_default();
-            sessions.push(SavedMessage {
-                log_ref,
-                state: Restore {
-                    own: saved.encode_to_vec().into(),
-                    queues,
-                    ..Restore::default()
-                },
-                modified: None,
-            });
-            wills.extend(will);
-            let items = client.backlog.iter().flat_map(|backlog| backlog.items());
-            copies.extend(items.map(|item| (item.message, id.clone(), item.qos)));
+        let sessions: Vec<_> = self
+            .saved_clients()
+            .map(|(id, client)| self.session_record(id, client))
+            .collect();
+        sessions.into_iter().chain(self.message_records())
+    }
+
+    /// The record of a session. Its message is the session's will, if there is one.
+    fn session_record(&self, id: &ClientId, client: &Client) -> SavedMessage {
+        let queues = client
+            .holds
+            .iter()
+            .map(|hold| (hold.queue.clone(), hold.group))
+            .collect();
+        let saved = Saved {
+            session: Some(self.saved_session(id, client)),
+            ..Saved::default()
+        };
+        let will = client
+            .will
+            .as_ref()
+            .map(|will| self.messages.get(will.message).log_ref);
+        SavedMessage {
+            log_ref: will.unwrap_or_default(),
+            state: Restore {
+                own: saved.encode_to_vec().into(),
+                queues,
+                ..Restore::default()
+            },
+            modified: None,
         }
-        copies.sort_by_key(|(message, ..)| *message);
-        let mut copies = copies.into_iter().peekable();
-        let retained =
-            BTreeMap::from_iter(self.store.retained.values().map(|it| (it.message, it.user)));
-        let unmatched = BTreeSet::from_iter(self.store.unmatched.iter().map(|it| it.message));
-        let others = self
+    }
+
+    /// The copies in the backlogs of all saved sessions, ascending by message and client id.
+    fn backlog_copies(&self) -> Vec<BacklogCopy> {
+        let mut copies = Vec::new();
+        for (id, client) in self.saved_clients() {
+            let Some(backlog) = &client.backlog else {
+                continue;
+            };
+            for item in backlog.items() {
+                copies.push(BacklogCopy {
+                    message: item.message,
+                    client_id: id.clone(),
+                    qos: item.qos,
+                });
+            }
+        }
+        copies.sort_by_key(|copy| copy.message);
+        copies
+    }
+
+    /// The records of the messages other than wills, each with its holders. They are encoded only
+    /// when they are read.
+    fn message_records(&self) -> impl Iterator<Item = SavedMessage> + use<> {
+        let wills: BTreeSet<u64> = self
+            .saved_clients()
+            .filter_map(|(_, client)| Some(client.will.as_ref()?.message))
+            .collect();
+        let retained_by: BTreeMap<u64, u64> = self
+            .store
+            .retained
+            .values()
+            .map(|retained| (retained.message, retained.user))
+            .collect();
+        let unmatched: BTreeSet<u64> = self
+            .store
+            .unmatched
+            .iter()
+            .map(|unmatched| unmatched.message)
+            .collect();
+        let messages: Vec<_> = self
             .messages
-            .from(0)
-            .filter(|(number, _)| !wills.contains(number));
-        let others =
-            Vec::from_iter(others.map(|(number, kept)| (number, kept.log_ref, kept.expires_ms)));
-        sessions.into_iter().chain(
-            others
-                .into_iter()
-                .map(move |(number, log_ref, expires_ms)| {
-                    let own =
-                        std::iter::from_fn(|| copies.next_if(|(message, ..)| *message == number));
-                    let saved = Saved {
-                        session: None,
-                        retained_by: retained.get(&number).copied(),
-                        copies: own
-                            .map(|(_, id, qos)| SavedCopy {
-                                client_id: (&id).into(),
-                                qos: qos as u32,
-                            })
-                            .collect(),
-                        is_unmatched: unmatched.contains(&number),
-                    };
-                    let expires_ms = if expires_ms == u64::MAX {
+            .iter_from(0)
+            .filter(|(number, _)| !wills.contains(number))
+            .map(|(number, kept)| (number, kept.log_ref, kept.expires_ms))
+            .collect();
+        let mut remaining_copies = self.backlog_copies().into_iter().peekable();
+
+        messages
+            .into_iter()
+            .map(move |(number, log_ref, expires_ms)| {
+                let mut copies = Vec::new();
+                while let Some(copy) = remaining_copies.next_if(|copy| copy.message == number) {
+                    copies.push(SavedCopy {
+                        client_id: (&copy.client_id).into(),
+                        qos: copy.qos as u32,
+                    });
+                }
+                let saved = Saved {
+                    session: None,
+                    retained_by: retained_by.get(&number).copied(),
+                    copies,
+                    is_unmatched: unmatched.contains(&number),
+                };
+                let state = Restore {
+                    // In a backup, 0 stands for "never".
+                    expires_ms: if expires_ms == u64::MAX {
                         0
                     } else {
                         expires_ms
-                    };
-                    SavedMessage {
-                        log_ref,
-                        state: Restore {
-                            expires_ms,
-                            own: saved.encode_to_vec().into(),
-                            ..Restore::default()
-                        },
-                        modified: None,
-                    }
-                }),
-        )
+                    },
+                    own: saved.encode_to_vec().into(),
+                    ..Restore::default()
+                };
+                SavedMessage {
+                    log_ref,
+                    state,
+                    modified: None,
+                }
+            })
     }
 
+    /// What is left of an interval of `seconds` that begins when the client's connection ends.
+    fn remaining_s(&self, client: &Client, seconds: u32) -> u32 {
+        if client.owner.is_some() || seconds == u32::MAX {
+            return seconds;
+        }
+        let remaining_ms = client
+            .ms_after_leaving(seconds)
+            .saturating_sub(self.messages.base.now_ms);
+        seconds.min(remaining_ms.div_ceil(1_000) as u32)
+    }
+
+    /// What a backup keeps of a session, without its messages.
     fn saved_session(&self, id: &ClientId, client: &Client) -> SavedSession {
-        let left_s = |seconds: u32| match client.owner.is_some() || seconds == u32::MAX {
-            true => seconds,
-            false => seconds.min(
-                client
-                    .after(seconds)
-                    .saturating_sub(self.messages.base.now_ms)
-                    .div_ceil(1_000) as u32,
-            ),
-        };
         let subscriptions = client.backlog.as_ref().map(|_| Subscribe {
             exchange: (&self.store.routes.exchange).into(),
             added: client.subscriptions().collect(),
@@ -133,9 +181,12 @@ impl StoreMachine {
         SavedSession {
             client_id: id.into(),
             user: client.user,
-            expiry_s: left_s(client.expiry_s),
+            expiry_s: self.remaining_s(client, client.expiry_s),
             holds: client.holds.clone(),
-            will_delay_s: client.will.as_ref().map(|will| left_s(will.delay_s)),
+            will_delay_s: client
+                .will
+                .as_ref()
+                .map(|will| self.remaining_s(client, will.delay_s)),
             will_lease: client.will.as_ref().map(|will| will.lease.clone()),
             subscriptions,
         }
@@ -144,71 +195,83 @@ impl StoreMachine {
 
 impl Messages {
     /// Adds a record of a backup. Limits do not refuse it, and what clients have stored meanwhile
-    /// stays. Returns false if it is malformed.
+    /// stays. Only a malformed record is refused.
     pub(super) fn restore(
         &mut self,
         store: &mut Store,
-        (log_ref, mut summary): (LogRef, Summary),
+        record: LoggedMessage,
         state: &Restore,
-    ) -> bool {
+    ) -> Verdict {
         let Ok(saved) = Saved::decode(&state.own[..]) else {
-            return false;
+            return Verdict::Refused;
         };
         if let Some(session) = saved.session {
-            self.restore_session(store, session, (log_ref, summary), state);
-            return true;
+            self.restore_session(store, session, record, state);
+            return Verdict::Accepted;
         }
+
+        let LoggedMessage {
+            log_ref,
+            mut summary,
+        } = record;
         if !state.renews_expiry {
             summary.ttl_ms =
                 (state.expires_ms > 0).then(|| state.expires_ms.saturating_sub(self.base.now_ms));
         }
         let message = self.keep(log_ref, &summary);
-        if let Some(user) = saved
-            .retained_by
-            .filter(|_| !store.retained.contains_key(&summary.key))
+        if let Some(user) = saved.retained_by
+            && !store.retained.contains_key(&summary.key)
         {
             self.retain(store, user, message, &summary);
         }
-        for SavedCopy { client_id, qos } in &saved.copies {
-            let id = ClientId::from(client_id.as_str());
-            let qos = Qos::from_level(*qos as u8).unwrap_or_default();
-            // The client may have got a message with QoS 0 already.
-            let Some(mut client) = (qos > Qos::AtMostOnce).then(|| store.take(&id)).flatten()
-            else {
-                continue;
-            };
-            // A client that has come back as another user, or with a clean session, has not got
-            // this subscription.
-            let subscriber = client
-                .backlog
-                .as_deref_mut()
-                .filter(|backlog| backlog.is_restored());
-            subscriber
-                .into_iter()
-                .for_each(|backlog| backlog.push(Item::new(message, qos), self));
-            self.serve(store, id, client);
+        for copy in &saved.copies {
+            self.restore_copy(store, message, copy);
         }
-        match saved.is_unmatched {
-            true => self.enqueue(
+
+        if saved.is_unmatched {
+            self.enqueue(
                 store,
                 Unmatched {
                     message,
                     summary,
                     is_refused: false,
                 },
-            ),
-            false => self.release(message, Exit::Acknowledged),
+            );
+        } else {
+            self.release_holder(message, Exit::Acknowledged);
         }
-        true
+        Verdict::Accepted
     }
 
-    /// A session comes back as if its connection had just been lost. One that its client has begun
-    /// anew gets the subscriptions.
+    /// Appends a restored message to the backlog of one session that it has waited for.
+    fn restore_copy(&mut self, store: &mut Store, message: u64, copy: &SavedCopy) {
+        let qos = Qos::from_level(copy.qos as u8).unwrap_or_default();
+        // The client may have got a message with QoS 0 already.
+        if qos == Qos::AtMostOnce {
+            return;
+        }
+        let id = ClientId::from(copy.client_id.as_str());
+        let Some(mut client) = store.take_client(&id) else {
+            return;
+        };
+
+        // A client that has come back as another user, or with a clean session, has not got this
+        // subscription.
+        if let Some(backlog) = &mut client.backlog
+            && backlog.is_restored()
+        {
+            backlog.push(Item::new(message, qos), self);
+        }
+        self.serve_and_put_back(store, id, client);
+    }
+
+    /// Restores a session as if its connection had just been lost. If its client has begun a new
+    /// session meanwhile, that one only gets the subscriptions.
     fn restore_session(
         &mut self,
         store: &mut Store,
         saved: SavedSession,
-        will: (LogRef, Summary),
+        will: LoggedMessage,
         state: &Restore,
     ) {
         let SavedSession {
@@ -221,7 +284,7 @@ impl Messages {
             subscriptions,
         } = saved;
         let id = ClientId::from(client_id);
-        let mut client = store.take(&id).unwrap_or_else(|| {
+        let mut client = store.take_client(&id).unwrap_or_else(|| {
             let will = will_delay_s
                 .map(|delay_s| self.keep_will(will, delay_s, will_lease.unwrap_or_default()));
             let backlog = subscriptions.as_ref().map(|_| Box::default());
@@ -235,23 +298,22 @@ impl Messages {
             };
             for hold in holds {
                 if let Some(&group) = state.queues.get(&hold.queue) {
-                    store.hold(&mut client.holds, &Hold { group, ..hold });
+                    store.add_hold(&mut client.holds, &Hold { group, ..hold });
                 }
             }
             client
         });
-        if let Some((backlog, mut wanted)) = client
-            .backlog
-            .as_deref_mut()
-            .zip(subscriptions)
-            .filter(|_| client.user == user)
+
+        if client.user == user
+            && let Some(backlog) = &mut client.backlog
+            && let Some(mut wanted) = subscriptions
         {
-            backlog.doubt_ids();
+            backlog.mark_packet_ids_doubtful();
             wanted
                 .added
                 .retain(|subscription| !backlog.has_subscription(&subscription.key));
             store.subscribe(&id, backlog, &wanted, 0);
         }
-        self.serve(store, id, client);
+        self.serve_and_put_back(store, id, client);
     }
 }

@@ -3,6 +3,7 @@
 //! again.
 
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
+use warren_cluster::GroupId;
 use warren_cluster::group::Error;
 use warren_machines::auth::{Access, Device};
 use warren_machines::base::MessageMachine;
@@ -18,125 +19,154 @@ use crate::metrics::METRICS;
 use crate::names::POLL_MS;
 use crate::wire::{CancelWill, Checked, Numbers, Rewrite, WillLease, request::Kind as Request};
 
-/// The leader asks for this many deletions at once, and looks after this interval which of them
-/// were made.
+/// The most queues whose deletion the leader asks for in one interval.
 const DELETIONS_MAX: usize = 256;
+
+/// The time between two rounds of deleting queues and checking wills, and before a failed change of
+/// filters is repeated.
 const INTERVAL_MS: u64 = 1_000;
 
-/// It checks the permission for a delayed will within this time before the will is due.
+/// The leader checks the permission for a delayed will within this time before the will is due.
 const WILL_LEAD_MS: u64 = 2 * INTERVAL_MS;
 
-/// It checks this many announced queues in an interval.
+/// The most announced queues that the leader checks in one interval.
 const CHECKS_MAX: usize = 4_096;
 
 /// A batch of rewritten messages ends at this size. Only one is on its way at a time.
 const REWRITE_BYTES: usize = 256 << 10;
 
-/// A batch of a sweep: see `rewrite.rs`.
-struct Rewrites {
-    /// Its first message, and the number after its last one.
+/// A batch of messages that a [sweep](super::rewrite) writes to the log again.
+struct RewriteBatch {
+    /// The request for the batch's first message.
     first: Rewrite,
+    /// The number after that of the batch's last message.
     next_seq: u64,
-    /// `None` once it is proposed.
-    batch: Option<BatchWriter>,
+    /// `None` once the batch is proposed.
+    writer: Option<BatchWriter>,
 }
 
+/// A change of filters that the metadata have not answered yet.
+struct PendingChange {
+    number: u64,
+    outcome: Receiver<Outcome>,
+}
+
+/// A time in which the leader submits no change of filters.
 #[derive(Default)]
-pub(super) struct Upkeep {
-    /// When this leader has last asked for the deletion of queues.
-    deleted_ms: u64,
+struct RoutingPause {
+    until_ms: u64,
+    /// The store's last routed change when the pause began. The pause ends early if that moves.
+    routed: u64,
+}
+
+/// The work that only the leader of a store does.
+#[derive(Default)]
+pub(super) struct StoreDriver {
+    /// When this leader has last deleted queues and checked wills.
+    cleaned_up_ms: u64,
     elected_ms: u64,
     /// How far the store's time was ahead of this node's clock when this leader last worked.
     ahead_ms: i64,
-    rewrites: Option<Rewrites>,
-    /// The change of filters that is on its way, with its number.
-    change: Option<(u64, Receiver<Outcome>)>,
-    /// The filters are left alone until this time, or until the store is beyond this number.
-    pause: (u64, u64),
+    rewrites: Option<RewriteBatch>,
+    change: Option<PendingChange>,
+    pause: RoutingPause,
 }
 
-impl Upkeep {
-    /// Takes the next step that brings the metadata's filters up to date. Returns whether it has
-    /// proposed anything.
-    fn route(&mut self, replica: &mut QueueReplica, now_ms: u64) -> bool {
-        let routes = &replica.machine().expect::<StoreMachine>().store.routes;
+/// The state of the store that this replica belongs to.
+fn store_machine(replica: &QueueReplica) -> &StoreMachine {
+    replica.machine().expect::<StoreMachine>()
+}
+
+impl StoreDriver {
+    /// Takes the next step that brings the metadata's filters up to date. Returns the request that
+    /// the leader has to propose to the store for that, if any.
+    fn update_filters(&mut self, replica: &QueueReplica, now_ms: u64) -> Option<Request> {
+        let routes = &store_machine(replica).store.routes;
+        let pause = RoutingPause {
+            until_ms: now_ms + INTERVAL_MS,
+            routed: routes.routed(),
+        };
+
+        if let Some(change) = &mut self.change {
+            let request = match change.outcome.try_recv() {
+                Err(TryRecvError::Empty) => return None,
+                Ok(Outcome::Done) => Some(Request::Routed(change.number)),
+                Ok(_) | Err(TryRecvError::Closed) => None,
+            };
+            self.change = None;
+            self.pause = pause;
+            return request;
+        }
+        if now_ms < self.pause.until_ms && routes.routed() == self.pause.routed {
+            return None;
+        }
+
         let view = replica.metadata().view();
         let group = replica.queue().group;
-        let request = match self
-            .change
-            .as_mut()
-            .map(|(number, outcome)| (*number, outcome.try_recv()))
-        {
-            Some((_, Err(TryRecvError::Empty))) => return false,
-            Some((number, outcome)) => {
-                matches!(outcome, Ok(Outcome::Done)).then_some(Request::Routed(number))
-            }
-            None if now_ms < self.pause.0 && routes.routed() == self.pause.1 => return false,
-            None => {
-                let is_current = view.lease().is_held() && view.reached() >= view.required();
-                let Some(repair) = is_current
-                    .then(|| routes.repair(view.catalog().filters(group)))
-                    .flatten()
-                else {
-                    let change = routes.next_change(group);
-                    self.change = change
-                        .map(|it| (it.number, replica.metadata().ask(Change::ChangeFilters(it))));
-                    return false;
-                };
-                Some(Request::Reroute(repair))
-            }
-        };
-        self.change = None;
-        self.pause = (now_ms + INTERVAL_MS, routes.routed());
-        request
-            .map(|request| replica.submit(request.to_system_batch()))
-            .is_some()
+        let is_view_current = view.lease().is_held() && view.reached() >= view.required();
+        if is_view_current && let Some(reroute) = routes.repair(view.catalog().filters(group)) {
+            self.pause = pause;
+            return Some(Request::Reroute(reroute));
+        }
+
+        if let Some(change) = routes.next_change(group) {
+            let number = change.number;
+            let outcome = replica.metadata().ask(Change::ChangeFilters(change));
+            self.change = Some(PendingChange { number, outcome });
+        }
+        None
     }
 
-    /// Reads messages that have to be written again, until one waits for the disk. Proposes their
-    /// batch when it is complete.
-    fn rewrite(&mut self, replica: &mut QueueReplica) -> Result<bool, Error> {
-        let next = |replica: &QueueReplica, from| {
-            replica
-                .machine()
-                .expect::<StoreMachine>()
-                .next_rewrite(from)
+    /// Reads messages that have to be written again, until one waits for the disk. Returns their
+    /// batch when it is complete, for the caller to propose.
+    fn collect_rewrites(
+        &mut self,
+        replica: &mut QueueReplica,
+    ) -> Result<Option<BatchWriter>, Error> {
+        let first = match store_machine(replica).next_rewrite(0) {
+            Some((_, first)) if !replica.awaits_losses() => first,
+            _ => {
+                self.rewrites = None;
+                return Ok(None);
+            }
         };
-        let Some((_, first)) = next(replica, 0).filter(|_| !replica.awaits_losses()) else {
+
+        // The proposed batch has been applied once the sweep has another first message.
+        if let Some(rewrites) = &self.rewrites
+            && rewrites.writer.is_none()
+            && rewrites.first != first
+        {
             self.rewrites = None;
-            return Ok(false);
-        };
-        self.rewrites
-            .take_if(|rewrites| rewrites.batch.is_none() && rewrites.first != first);
-        let new = || Rewrites {
+        }
+        let rewrites = self.rewrites.get_or_insert_with(|| RewriteBatch {
             first,
             next_seq: 0,
-            batch: Some(BatchWriter::new(SessionId::SYSTEM, 0)),
+            writer: Some(BatchWriter::new(SessionId::SYSTEM, 0)),
+        });
+        let Some(writer) = &mut rewrites.writer else {
+            return Ok(None);
         };
-        let Rewrites {
-            next_seq, batch, ..
-        } = self.rewrites.get_or_insert_with(new);
-        while let Some(batch) = batch.as_mut().filter(|batch| batch.len() < REWRITE_BYTES)
-            && let Some((log_ref, original)) = next(replica, *next_seq)
+
+        while writer.len() < REWRITE_BYTES
+            && let Some((log_ref, original)) =
+                store_machine(replica).next_rewrite(rewrites.next_seq)
         {
             let Some(payload) = replica.read(log_ref)? else {
-                return Ok(false);
+                return Ok(None);
             };
-            batch.push(&Command::Call {
+            writer.push(&Command::Call {
                 offset: 0,
                 payload: &payload,
                 request: &Request::Rewrite(original).to_bytes(),
             });
             METRICS.rewritten_bytes.inc_by(log_ref.len.into());
-            *next_seq = original.seq + 1;
+            rewrites.next_seq = original.seq + 1;
         }
-        Ok(batch
-            .take()
-            .map(|batch| replica.submit(batch.finish()))
-            .is_some())
+        Ok(rewrites.writer.take())
     }
 
-    /// When to check an announcement. A new leader waits anew, because its clock may be ahead.
+    /// When to check an announcement that is due at `due_ms` in the store's time. A new leader
+    /// waits anew, because its clock may be ahead.
     fn check_ms(&self, due_ms: u64) -> u64 {
         if due_ms == 0 {
             0
@@ -149,104 +179,134 @@ impl Upkeep {
     fn local_ms(&self, store_ms: u64) -> u64 {
         store_ms.saturating_sub_signed(self.ahead_ms)
     }
+
+    /// When the leader has to delete a queue, or to check an announcement or a will.
+    fn next_clean_up_ms(&self, store: &Store) -> Option<u64> {
+        let deletion_ms = if store.pending_deletions.is_empty() {
+            let oldest = store.announcements().next();
+            oldest.map(|announcement| self.check_ms(announcement.due_ms))
+        } else {
+            Some(0)
+        };
+        let will_ms = store
+            .deadlines
+            .first()
+            .map(|(due_ms, _)| self.local_ms(*due_ms).saturating_sub(WILL_LEAD_MS));
+        let due_ms = [deletion_ms, will_ms].into_iter().flatten().min()?;
+        Some(due_ms.max(self.cleaned_up_ms + INTERVAL_MS))
+    }
+
+    /// When the leader has to poll a change of filters, or to submit the next one.
+    fn next_routing_ms(&self, store: &Store, now_ms: u64) -> Option<u64> {
+        if self.change.is_some() {
+            Some(now_ms + POLL_MS)
+        } else if store.routes.has_changes() {
+            Some(self.pause.until_ms.max(now_ms + POLL_MS))
+        } else {
+            None
+        }
+    }
+
+    /// Looks for the queues of the announcements that are due, and reports those without a binding.
+    /// Returns `None` if no announcement is due.
+    fn check_announcements(
+        &self,
+        store: &Store,
+        catalog: &Catalog,
+        vhost: &str,
+        now_ms: u64,
+    ) -> Option<Request> {
+        let mut checked = Checked::default();
+        for announcement in store.announcements().take(CHECKS_MAX) {
+            if self.check_ms(announcement.due_ms) > now_ms {
+                break;
+            }
+            let destination = Destination::Queue(announcement.queue.into());
+            let is_unbound = catalog.bindings_to(vhost, &destination).next().is_none();
+            if is_unbound && let Some(queue) = catalog.queue(vhost, announcement.queue) {
+                checked.unbound.push(queue.group);
+            }
+            checked.last = announcement.number;
+        }
+        (checked.last > 0).then_some(Request::Checked(checked))
+    }
 }
 
-impl Driver for Upkeep {
+/// Asks the metadata to delete the queues that are pending deletion. Returns the request that tells
+/// the store of those that are gone already, if there are any.
+fn delete_queues(replica: &QueueReplica, catalog: &Catalog) -> Option<Request> {
+    // Below its routing version, this node may not have heard of a queue's declaration yet.
+    let is_gone =
+        |group: &GroupId| !catalog.has_queue(*group) && catalog.routing_version() >= *group;
+    let pending = store_machine(replica).store.pending_deletions();
+    let (gone, remaining): (Vec<GroupId>, Vec<GroupId>) =
+        pending.take(2 * DELETIONS_MAX).partition(is_gone);
+
+    for group in remaining.into_iter().take(DELETIONS_MAX) {
+        replica.metadata().remove_queue(group);
+    }
+    (!gone.is_empty()).then_some(Request::QueuesDeleted(Numbers { numbers: gone }))
+}
+
+impl Driver for StoreDriver {
     fn elected(&mut self, _: &mut QueueReplica, now_ms: u64) {
         self.elected_ms = now_ms;
     }
 
     fn work(&mut self, replica: &mut QueueReplica, now_ms: u64) -> Result<bool, Error> {
-        self.ahead_ms = replica
-            .group_time_ms(now_ms)
-            .cast_signed()
-            .saturating_sub(now_ms.cast_signed());
-        Ok(self.route(replica, now_ms) | self.rewrite(replica)?)
+        let store_ms = replica.group_time_ms(now_ms);
+        self.ahead_ms = store_ms.cast_signed().saturating_sub(now_ms.cast_signed());
+
+        let mut has_proposed = false;
+        if let Some(request) = self.update_filters(replica, now_ms) {
+            replica.submit(request.to_system_batch());
+            has_proposed = true;
+        }
+        if let Some(batch) = self.collect_rewrites(replica)? {
+            replica.submit(batch.finish());
+            has_proposed = true;
+        }
+        Ok(has_proposed)
     }
 
     fn next_wake_ms(&self, machine: &dyn MessageMachine, now_ms: u64) -> Option<u64> {
         let store = &machine.expect::<StoreMachine>().store;
-        let deletion_ms = store.pending_deletions().next().map(|_| 0);
-        let deletion_ms = deletion_ms.or_else(|| Some(self.check_ms(store.announced().next()?.1)));
-        let will_ms = store
-            .deadlines
-            .first()
-            .map(|(due_ms, _)| self.local_ms(*due_ms).saturating_sub(WILL_LEAD_MS));
-        let deletion_ms = deletion_ms.into_iter().chain(will_ms).min();
-        let routing_ms = match self.change {
-            Some(_) => Some(now_ms + POLL_MS),
-            None => store
-                .routes
-                .has_changes()
-                .then(|| self.pause.0.max(now_ms + POLL_MS)),
-        };
-        deletion_ms
-            .map(|due_ms| due_ms.max(self.deleted_ms + INTERVAL_MS))
-            .into_iter()
-            .chain(routing_ms)
-            .min()
+        let clean_up_ms = self.next_clean_up_ms(store);
+        let routing_ms = self.next_routing_ms(store, now_ms);
+        [clean_up_ms, routing_ms].into_iter().flatten().min()
     }
 
     /// Deletes queues and cancels wills. A group id is never used again, so a late or repeated
     /// deletion does no harm.
     fn wake(&mut self, replica: &mut QueueReplica, now_ms: u64) {
-        if now_ms.abs_diff(self.deleted_ms) < INTERVAL_MS {
+        if now_ms.abs_diff(self.cleaned_up_ms) < INTERVAL_MS {
             return;
         }
-        self.deleted_ms = now_ms;
-        let store = &replica.machine().expect::<StoreMachine>().store;
+        self.cleaned_up_ms = now_ms;
+
         let has_lease = replica.metadata().view().lease().is_held();
         let catalog = replica.metadata().view().catalog();
-        let (gone, others): (Vec<u64>, Vec<u64>) = store
-            .pending_deletions()
-            .take(2 * DELETIONS_MAX)
-            .partition(|group| {
-                // This node may not have heard of the queue's declaration yet.
-                !catalog.has_queue(*group) && catalog.routing_version() >= *group
-            });
-        others
-            .into_iter()
-            .take(DELETIONS_MAX)
-            .for_each(|group| replica.metadata().remove_queue(group));
-        let deleted =
-            (!gone.is_empty()).then_some(Request::QueuesDeleted(Numbers { numbers: gone }));
+        let mut requests = Vec::new();
+        requests.extend(delete_queues(replica, &catalog));
 
-        let mut checked = Checked::default();
-        let vhost = &replica.queue().vhost;
-        let is_due = |due_ms| self.check_ms(due_ms) <= now_ms && has_lease;
-        for (number, _, name) in store
-            .announced()
-            .take(CHECKS_MAX)
-            .take_while(|(_, due_ms, _)| is_due(*due_ms))
-        {
-            let is_unbound = catalog
-                .bindings_to(vhost, &Destination::Queue(name.into()))
-                .next()
-                .is_none();
-            checked.unbound.extend(
-                catalog
-                    .queue(vhost, name)
-                    .filter(|_| is_unbound)
-                    .map(|queue| queue.group),
-            );
-            checked.last = number;
-        }
-        let wills = store.wills_before(now_ms.saturating_add_signed(self.ahead_ms) + WILL_LEAD_MS);
-        let wills = Vec::from_iter(
-            wills
-                .filter(|(id, will)| has_lease && is_forbidden(&catalog, vhost, id, will))
-                .map(|(id, will)| {
-                    Request::CancelWill(CancelWill {
+        // Without the read lease, the catalog may lack a binding or a permission.
+        if has_lease {
+            let store = &store_machine(replica).store;
+            let vhost = &replica.queue().vhost;
+            requests.extend(self.check_announcements(store, &catalog, vhost, now_ms));
+
+            let horizon_ms = now_ms.saturating_add_signed(self.ahead_ms) + WILL_LEAD_MS;
+            for (id, will) in store.wills_before(horizon_ms) {
+                if is_forbidden(&catalog, vhost, id, will) {
+                    requests.push(Request::CancelWill(CancelWill {
                         client_id: id.into(),
                         number: will.message,
-                    })
-                }),
-        );
-        for request in deleted
-            .into_iter()
-            .chain((checked.last > 0).then_some(Request::Checked(checked)))
-            .chain(wills)
-        {
+                    }));
+                }
+            }
+        }
+
+        for request in requests {
             replica.submit(request.to_system_batch());
         }
     }
@@ -256,11 +316,20 @@ impl Driver for Upkeep {
 fn is_forbidden(catalog: &Catalog, vhost: &str, id: &ClientId, will: &Will) -> bool {
     let WillLease {
         exchange,
-        local_user: Some(user),
+        local_user,
         escapes,
         ..
-    } = &will.lease
-    else {
+    } = &will.lease;
+    let Some(user) = local_user else {
+        return false;
+    };
+
+    let permission = catalog.permission(user, vhost);
+    if !permission.is_some_and(|permission| permission.allows(Access::Write, exchange)) {
+        return true;
+    }
+
+    let Some(topics) = catalog.topic_permissions(user, vhost) else {
         return false;
     };
     let device = Device {
@@ -268,17 +337,8 @@ fn is_forbidden(catalog: &Catalog, vhost: &str, id: &ClientId, will: &Will) -> b
         vhost: vhost.to_owned(),
         escapes: *escapes,
     };
-    let allows_key = |topics: &TopicPermissions| {
-        topics
-            .of_client(user, vhost, &device)
-            .as_ref()
-            .unwrap_or(topics)
-            .allows(Access::Write, exchange, &will.summary.key)
-    };
-    !catalog
-        .permission(user, vhost)
-        .is_some_and(|permission| permission.allows(Access::Write, exchange))
-        || catalog
-            .topic_permissions(user, vhost)
-            .is_some_and(|topics| !allows_key(topics))
+    // A topic permission may contain variables, such as the client id.
+    let expanded = topics.of_client(user, vhost, &device);
+    let topics: &TopicPermissions = expanded.as_ref().unwrap_or(topics);
+    !topics.allows(Access::Write, exchange, &will.summary.key)
 }

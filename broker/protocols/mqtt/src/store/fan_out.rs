@@ -13,77 +13,107 @@ use warren_model::name::ClientId;
 use warren_proto::record::Exit;
 
 use super::accounts::Account;
-use super::backlog::Item;
+use super::backlog::{Item, Served};
 use super::messages::{Messages, Summary};
 use super::{Client, Store};
 use crate::names::is_hidden;
 use crate::wire::Limits;
 
-/// A full account is relieved of this part of its limit at once, because that looks at all
-/// sessions.
-const RELIEF: u64 = 32;
+/// A full account drops messages until it is below its limit by the limit divided by this. Doing so
+/// looks at all sessions, so it must not happen for every message.
+const RELIEF_DIVISOR: u64 = 32;
+
+/// A backlog drops its length divided by this before the longest backlog is chosen again.
+const SHED_DIVISOR: u64 = 8;
 
 /// A holder of a message that has yet to be matched with the subscriptions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Unmatched {
     pub(super) message: u64,
     pub(super) summary: Summary,
-    /// Its publisher was refused, so sessions that refuse it go without.
+    /// Whether the message's publisher was refused. Full sessions that refuse messages then do not
+    /// get it.
     pub(super) is_refused: bool,
 }
 
+/// The sessions that subscribe to a message.
+struct Receivers {
+    /// Ascending by client id, each with the QoS that it gets.
+    sessions: Vec<(ClientId, Qos)>,
+    /// What it has cost to find them.
+    steps: usize,
+}
+
 impl Client {
-    fn keeps(&self, qos: Qos, limits: &Limits) -> bool {
+    /// Whether the session gets a message with this QoS. An absent client gets none with QoS 0,
+    /// unless the store is configured to keep those.
+    fn accepts_qos(&self, qos: Qos, limits: &Limits) -> bool {
         qos > Qos::AtMostOnce || self.owner.is_some() || limits.keeps_qos_0
+    }
+
+    /// How much the session can drop to relieve this account, in messages or in bytes.
+    fn droppable_amount(&self, account: Account) -> u64 {
+        self.backlog.as_ref().map_or(0, |backlog| {
+            backlog.droppable_amount(account, self.owner.is_some())
+        })
     }
 }
 
 impl Store {
-    /// The sessions that subscribe to a message, ascending, each with the QoS that it gets; and the
-    /// cost in steps.
-    fn receivers(&self, message: &Summary) -> (Vec<(ClientId, Qos)>, usize) {
-        let mut found = Vec::new();
-        let steps = patterns::matching(
+    /// Finds the sessions that subscribe to a message.
+    fn receivers(&self, message: &Summary) -> Receivers {
+        let mut sessions = Vec::new();
+        let search_steps = patterns::matching(
             &self.routes.subscribers,
             &message.key,
             |filter, subscribers| {
-                if !is_hidden(filter, &message.key) {
-                    let others = subscribers
-                        .iter()
-                        .filter(|(id, options)| !(options.no_local && **id == message.publisher));
-                    found.extend(
-                        others.map(|(id, options)| (id.clone(), options.qos.min(message.qos))),
-                    );
+                if is_hidden(filter, &message.key) {
+                    return;
+                }
+                for (id, options) in subscribers {
+                    let is_unwanted_echo = options.no_local && *id == message.publisher;
+                    if !is_unwanted_echo {
+                        sessions.push((id.clone(), options.qos.min(message.qos)));
+                    }
                 }
             },
         );
-        let steps = steps / patterns::SEARCH_STEPS + found.len();
-        found.sort_by(|one, other| one.0.cmp(&other.0).then(other.1.cmp(&one.1)));
-        found.dedup_by(|later, first| later.0 == first.0);
-        (found, steps)
+        let steps = search_steps / patterns::SEARCH_STEPS + sessions.len();
+
+        // A session with several matching subscriptions gets one copy, with the highest QoS.
+        sessions
+            .sort_by(|(id, qos), (other_id, other_qos)| id.cmp(other_id).then(other_qos.cmp(qos)));
+        sessions.dedup_by(|(later_id, _), (first_id, _)| later_id == first_id);
+        Receivers { sessions, steps }
     }
 
     /// Whether one of a message's sessions is full, and has a policy to refuse it.
     pub(super) fn is_refused(&self, message: &Summary, messages: &Messages) -> bool {
-        let refuses = |(id, qos): &(ClientId, Qos)| {
+        if self.refusing == 0 {
+            return false;
+        }
+        self.receivers(message).sessions.iter().any(|(id, qos)| {
             let client = &self.clients[id];
-            let mut refusing = client.backlog.iter().filter(|backlog| backlog.refuses());
-            client.keeps(*qos, &self.limits)
-                && refusing.any(|backlog| backlog.is_full(message.size, messages, &self.limits))
-        };
-        self.refusing > 0 && self.receivers(message).0.iter().any(refuses)
+            let Some(backlog) = &client.backlog else {
+                return false;
+            };
+            client.accepts_qos(*qos, &self.limits)
+                && backlog.refuses_when_full()
+                && backlog.is_full(message.size, messages, &self.limits)
+        })
     }
 }
 
 impl Messages {
     /// Whether no session may get another message, because too many dead letters of sessions wait
     /// for their queues.
-    pub(super) fn is_overfull(&self, store: &Store) -> bool {
+    pub(super) fn has_too_many_dead_letters(&self, store: &Store) -> bool {
         self.base.dead_letters_len() - store.letters.len() as u64
             >= self.base.config.bounds.dead_letters_max.into()
     }
 
-    /// Has a holder of a message matched after the command that is being applied.
+    /// Queues a message for matching, which happens after the command that is being applied. Open
+    /// backup snapshots get the message too.
     pub(super) fn enqueue(&mut self, store: &mut Store, unmatched: Unmatched) {
         let log_ref = self.get(unmatched.message).log_ref;
         for snapshot in self.base.open_backups::<super::StoreMachine>() {
@@ -96,162 +126,199 @@ impl Messages {
         store.unmatched.push_back(unmatched);
     }
 
-    /// Matches messages, as far as the entry has steps left.
+    /// Gives the queued messages to their subscribers, as far as the entry has steps left.
     pub(super) fn fan_out(&mut self, store: &mut Store) {
         while self.has_steps()
-            && let Some(Unmatched {
-                message,
-                summary,
-                is_refused,
-            }) = store.unmatched.pop_front()
+            && let Some(unmatched) = store.unmatched.pop_front()
         {
-            let (receivers, steps) = store.receivers(&summary);
-            let mut users = BTreeSet::new();
-            for (id, qos) in &receivers {
-                let client = store
-                    .clients
-                    .get_mut(id)
-                    .expect("a subscription ends with its session");
-                if !client.keeps(*qos, &store.limits) {
-                    client
-                        .backlog
-                        .iter_mut()
-                        .for_each(|backlog| backlog.pass_over(message, false, self));
-                    continue;
-                }
-                let mut client = store.take(id).expect("it is there");
-                let backlog = client
-                    .backlog
-                    .as_deref_mut()
-                    .expect("a subscriber has a backlog");
-                backlog.follow_policies((id, client.user), self, store);
-                let is_full = backlog.is_full(summary.size, self, &store.limits);
-                if is_full && is_refused && backlog.refuses() {
-                    backlog.pass_over(message, true, self);
-                } else if is_full && *qos == Qos::AtMostOnce && !backlog.has_own_limits() {
-                    backlog.pass_over(message, false, self);
-                } else {
-                    backlog.push(Item::new(message, *qos), self);
-                }
+            self.fan_out_message(store, &unmatched);
+        }
+    }
+
+    /// Gives one message to its subscribers, and then relieves the accounts that it has filled.
+    fn fan_out_message(&mut self, store: &mut Store, unmatched: &Unmatched) {
+        let receivers = store.receivers(&unmatched.summary);
+        let mut users = BTreeSet::new();
+        for (id, qos) in &receivers.sessions {
+            let client = store
+                .clients
+                .get_mut(id)
+                .expect("a subscription ends with its session");
+            if client.accepts_qos(*qos, &store.limits) {
                 users.insert(client.user);
-                self.serve(store, id.clone(), client);
+                self.offer_to_session(store, id, *qos, unmatched);
+            } else if let Some(backlog) = &mut client.backlog {
+                backlog.skip_message(unmatched.message, self);
             }
-            for user in users {
-                self.relieve(
-                    store,
-                    Some(user),
-                    Account::Backlog,
-                    store.limits.user_memory,
-                );
-                self.relieve(
-                    store,
-                    Some(user),
-                    Account::BacklogPayloads,
-                    store.limits.user_bytes,
-                );
-            }
-            self.relieve(store, None, Account::Backlog, store.limits.memory);
-            self.spend(1 + steps);
-            self.release(
-                message,
-                if receivers.is_empty() {
-                    Exit::NoRoute
-                } else {
-                    Exit::Acknowledged
-                },
+        }
+
+        let limits = store.limits;
+        for user in users {
+            self.relieve(store, Some(user), Account::Backlog, limits.user_memory);
+            self.relieve(
+                store,
+                Some(user),
+                Account::BacklogPayloads,
+                limits.user_bytes,
             );
         }
+        self.relieve(store, None, Account::Backlog, limits.memory);
+
+        self.spend_steps(1 + receivers.steps);
+        let exit = if receivers.sessions.is_empty() {
+            Exit::NoRoute
+        } else {
+            Exit::Acknowledged
+        };
+        self.release_holder(unmatched.message, exit);
     }
 
-    /// If a user's account or the store's exceeds its limit, the longest backlogs of the users who
-    /// take most drop messages.
+    /// Appends a message to a subscriber's backlog, unless that is full and refuses or skips it.
+    fn offer_to_session(
+        &mut self,
+        store: &mut Store,
+        id: &ClientId,
+        qos: Qos,
+        unmatched: &Unmatched,
+    ) {
+        let mut client = store.take_client(id).expect("it is there");
+        let backlog = client
+            .backlog
+            .as_deref_mut()
+            .expect("a subscriber has a backlog");
+        backlog.follow_policies(id, client.user, self, store);
+
+        let is_full = backlog.is_full(unmatched.summary.size, self, &store.limits);
+        if is_full && unmatched.is_refused && backlog.refuses_when_full() {
+            backlog.refuse_message(unmatched.message, self);
+        } else if is_full && qos == Qos::AtMostOnce && !backlog.has_policy_limits() {
+            backlog.skip_message(unmatched.message, self);
+        } else {
+            backlog.push(Item::new(unmatched.message, qos), self);
+        }
+        self.serve_and_put_back(store, id.clone(), client);
+    }
+
+    /// How much a user's backlogs have on an account, or all backlogs if `user` is `None`.
+    fn backlog_usage(&self, user: Option<u64>, account: Account) -> u64 {
+        let accounts = &self.charges.accounts;
+        match user {
+            Some(user) => accounts.used_by(user, account),
+            None => accounts.total[account],
+        }
+    }
+
+    /// Drops messages if a user's account exceeds `limit`, or the store's if `user` is `None`. The
+    /// longest backlogs of the users who use most go first.
     fn relieve(&mut self, store: &mut Store, user: Option<u64>, account: Account, limit: u64) {
-        let used = |messages: &Self, user: Option<u64>| {
-            let accounts = &messages.charges.accounts;
-            user.map_or(accounts.total[account], |user| accounts.of(user, account))
-        };
-        if used(self, user) <= limit {
+        if self.backlog_usage(user, account) <= limit {
             return;
         }
-        self.spend(store.clients.len() / patterns::SEARCH_STEPS);
-        let weight = |it: &Client| {
-            it.backlog
-                .as_ref()
-                .map_or(0, |backlog| backlog.weight(account, it.owner.is_some()))
-        };
-        let mut longest = BTreeMap::<u64, BinaryHeap<_>>::new();
+        self.spend_steps(store.clients.len() / patterns::SEARCH_STEPS);
+
+        let mut backlogs_by_user = BTreeMap::<u64, BinaryHeap<_>>::new();
         for (id, client) in &store.clients {
-            if user.is_none_or(|user| client.user == user) && weight(client) > 0 {
-                longest
-                    .entry(client.user)
-                    .or_default()
-                    .push((weight(client), id.clone()));
+            let amount = client.droppable_amount(account);
+            if amount > 0 && user.is_none_or(|user| client.user == user) {
+                let backlogs = backlogs_by_user.entry(client.user).or_default();
+                backlogs.push((amount, id.clone()));
             }
         }
-        let mut heaviest =
-            BinaryHeap::from_iter(longest.keys().map(|user| (used(self, Some(*user)), *user)));
-        let is_over = |messages: &Self| used(messages, user) > limit - limit / RELIEF;
-        while is_over(self)
-            && let Some((_, payer)) = heaviest.pop()
+        let mut users_by_usage: BinaryHeap<_> = backlogs_by_user
+            .keys()
+            .map(|&payer| (self.backlog_usage(Some(payer), account), payer))
+            .collect();
+
+        let target = limit - limit / RELIEF_DIVISOR;
+        while self.backlog_usage(user, account) > target
+            && let Some((_, payer)) = users_by_usage.pop()
         {
-            let own = longest
+            let backlogs = backlogs_by_user
                 .get_mut(&payer)
                 .expect("each of these users has a list");
-            let Some((before, id)) = own.pop() else {
+            let Some((amount, id)) = backlogs.pop() else {
                 continue;
             };
-            let mut client = store.take(&id).expect("no session has ended meanwhile");
-            while weight(&client) > before - before.div_ceil(8) && is_over(self) {
-                client
-                    .backlog
-                    .iter_mut()
-                    .for_each(|backlog| backlog.shed(self));
-                self.spend(1);
+
+            let mut client = store
+                .take_client(&id)
+                .expect("no session has ended meanwhile");
+            let amount_to_keep = amount - amount.div_ceil(SHED_DIVISOR);
+            while client.droppable_amount(account) > amount_to_keep
+                && self.backlog_usage(user, account) > target
+            {
+                if let Some(backlog) = &mut client.backlog {
+                    backlog.shed(self);
+                }
+                self.spend_steps(1);
             }
-            self.serve(store, id.clone(), client);
-            own.extend(Some((weight(&store.clients[&id]), id)).filter(|(weight, _)| *weight > 0));
-            heaviest.push((used(self, Some(payer)), payer));
+            self.serve_and_put_back(store, id.clone(), client);
+
+            let remaining_amount = store.clients[&id].droppable_amount(account);
+            if remaining_amount > 0 {
+                backlogs.push((remaining_amount, id));
+            }
+            users_by_usage.push((self.backlog_usage(Some(payer), account), payer));
         }
     }
 
-    /// Serves a session that was [taken](Store::take), and puts it back.
-    pub(super) fn serve(&mut self, store: &mut Store, id: ClientId, mut client: Client) {
-        if let Some(backlog) = client.backlog.as_deref_mut()
-            && !backlog.serve((&id, client.user, client.owner), self, store)
-            && !std::mem::replace(&mut backlog.is_due, true)
-        {
-            store.due.push_back(id.clone());
+    /// Serves the backlog of a session that was [taken](Store::take_client), and puts the session
+    /// back. If work is left over, a later entry continues it.
+    pub(super) fn serve_and_put_back(
+        &mut self,
+        store: &mut Store,
+        id: ClientId,
+        mut client: Client,
+    ) {
+        if let Some(backlog) = &mut client.backlog {
+            let served = backlog.serve(&id, client.user, client.owner, self, store);
+            if served == Served::Partly && !backlog.is_due {
+                backlog.is_due = true;
+                store.due.push_back(id.clone());
+            }
         }
-        store.put(id, client);
+        store.put_client(id, client);
     }
 
-    /// Goes on with the sessions that earlier entries have left over, and with those that new
-    /// policies have not reached.
+    /// Serves the sessions that earlier entries have left over, each at most once, as far as the
+    /// entry has steps left.
     pub(super) fn serve_due(&mut self, store: &mut Store) {
         for _ in 0..store.due.len() {
-            let Some(id) = store.due.pop_front_if(|_| self.has_steps()) else {
+            if !self.has_steps() {
+                break;
+            }
+            let Some(id) = store.due.pop_front() else {
                 break;
             };
-            let Some(mut client) = store.take(&id) else {
+            let Some(mut client) = store.take_client(&id) else {
                 continue;
             };
-            client
-                .backlog
-                .iter_mut()
-                .for_each(|backlog| backlog.is_due = false);
-            self.serve(store, id, client);
-            self.spend(1);
-        }
-        while let Some(from) = store.unreviewed.take_if(|_| self.has_steps()) {
-            let [id, next] = {
-                let mut ids = store.clients(&from).map(|(id, _)| id.clone());
-                [ids.next(), ids.next()]
-            };
-            store.unreviewed = next;
-            if let Some((client, id)) = id.and_then(|id| Some((store.take(&id)?, id))) {
-                self.serve(store, id, client);
+
+            if let Some(backlog) = &mut client.backlog {
+                backlog.is_due = false;
             }
-            self.spend(1);
+            self.serve_and_put_back(store, id, client);
+            self.spend_steps(1);
+        }
+    }
+
+    /// Serves the sessions that the latest policies have not reached, as far as the entry has steps
+    /// left.
+    pub(super) fn apply_new_policies(&mut self, store: &mut Store) {
+        while self.has_steps()
+            && let Some(from) = store.unreviewed.take()
+        {
+            let (first, second) = {
+                let mut ids = store.clients_from(&from).map(|(id, _)| id.clone());
+                (ids.next(), ids.next())
+            };
+            store.unreviewed = second;
+            if let Some(id) = first
+                && let Some(client) = store.take_client(&id)
+            {
+                self.serve_and_put_back(store, id, client);
+            }
+            self.spend_steps(1);
         }
     }
 }

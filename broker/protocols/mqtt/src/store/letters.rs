@@ -8,14 +8,15 @@
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
-use warren_machines::base::{Effect, LogRef, Reason, Route};
+use warren_machines::base::{Effect, Reason, Route};
 use warren_model::mqtt::Qos;
 use warren_model::name::ClientId;
 use warren_proto::record::{Exit, SessionId};
 
 use super::accounts::{self, Account, MESSAGE_BYTES, Usage};
 use super::fan_out::Unmatched;
-use super::messages::{Messages, Summary};
+use super::messages::{LoggedMessage, Messages, Summary};
+use super::requests::RequestOutcome;
 use super::{Client, Store};
 use crate::names::SMALL_WILL_BYTES;
 use crate::wire::{self as mqtt, WillLease, answer, answer::Kind as Answer};
@@ -28,7 +29,8 @@ const UNRELEASED_MIN: usize = 64;
 /// unreachable node, until that is deleted after five seconds.
 const WILL_WAIT_MS: u64 = 8_000;
 
-/// A holder of a message that is published after its client's connection has ended.
+/// A client's will: a message that is published after its connection has ended. The will counts
+/// as a holder of that message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Will {
     pub(super) delay_s: u32,
@@ -39,7 +41,7 @@ pub(super) struct Will {
     pub(super) lease: WillLease,
 }
 
-/// Whose message a dead letter is.
+/// The store's record of a dead letter that carries a client's publish or will to other queues.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Letter {
     client: ClientId,
@@ -48,31 +50,43 @@ pub(super) struct Letter {
     will_len: Option<u32>,
 }
 
+/// What a session decides about a publish that its owner forwards.
+enum Admission {
+    /// The publish is new, and is published.
+    Publish,
+    /// The packet id shows that the publish is a repeat. It is confirmed, and not published again.
+    Repeat,
+    Refuse,
+}
+
 impl Letter {
+    /// What the dead letter adds to its user's accounts until all its queues have it.
     fn usage(&self) -> Usage {
-        let memory = MESSAGE_BYTES + accounts::name(self.client.len());
+        let memory = MESSAGE_BYTES + accounts::name_bytes(self.client.len());
         match self.will_len {
-            Some(len) => Usage::of([
+            Some(len) => Usage::from_amounts([
                 (Account::Wills, memory),
                 (Account::WillPayloads, len.into()),
             ]),
-            None => Usage::of([(Account::Forwards, memory)]),
+            None => Usage::from_amounts([(Account::Forwards, memory)]),
         }
     }
 }
 
 impl Store {
+    /// Records the dead letter with this number in the accounts and the indexes.
     pub(super) fn add_letter(&mut self, number: u64, letter: Letter) {
         self.accounts.add(letter.user, letter.usage());
-        match letter.will_len {
-            Some(_) => _ = self.sent_wills.insert((letter.client.clone(), number)),
-            None => *self.forwards.entry(letter.client.clone()).or_default() += 1,
+        if letter.will_len.is_some() {
+            self.sent_wills.insert((letter.client.clone(), number));
+        } else {
+            *self.forwards.entry(letter.client.clone()).or_default() += 1;
         }
         self.letters.insert(number, letter);
     }
 
-    /// Must be called when the dead letters with these numbers are gone. Tells the clients that
-    /// have forwarded them.
+    /// Forgets the dead letters with these numbers, which are gone, and tells the clients that have
+    /// forwarded them.
     pub(super) fn forget_letters(&mut self, numbers: RangeInclusive<u64>, out: &mut Vec<Effect>) {
         let mut senders = Vec::new();
         for (number, letter) in self.letters.extract_if(numbers, |_, _| true) {
@@ -93,30 +107,27 @@ impl Store {
         }
         senders.sort_unstable();
         senders.dedup();
-        senders.iter().for_each(|id| self.tell_forwarded(id, out));
+        for id in &senders {
+            self.send_forward_progress(id, out);
+        }
     }
 
-    pub(super) fn forwarded(&self, id: &ClientId, client: &Client) -> mqtt::Forwarded {
+    /// How far the messages have come that a client id has forwarded.
+    pub(super) fn forward_progress(&self, id: &ClientId, client: &Client) -> mqtt::Forwarded {
         mqtt::Forwarded {
             number: client.last_forward,
             left: self.forwards.get(id).copied().unwrap_or(0),
         }
     }
 
-    pub(super) fn tell_forwarded(&self, id: &ClientId, out: &mut Vec<Effect>) {
-        if let Some(
-            client @ Client {
-                owner: Some(owner),
-                last_forward: 1..,
-                ..
-            },
-        ) = self.clients.get(id)
+    /// Tells a client's owner how far its forwarded messages have come, if it has any.
+    pub(super) fn send_forward_progress(&self, id: &ClientId, out: &mut Vec<Effect>) {
+        if let Some(client) = self.clients.get(id)
+            && let Some(owner) = client.owner
+            && client.last_forward > 0
         {
-            out.push(answer(
-                *owner,
-                0,
-                Answer::Forwarded(self.forwarded(id, client)),
-            ));
+            let progress = self.forward_progress(id, client);
+            out.push(answer(owner, 0, Answer::Forwarded(progress)));
         }
     }
 
@@ -131,7 +142,8 @@ impl Store {
         absent.filter_map(|(_, id)| self.clients[id].will.as_deref().map(|will| (id, will)))
     }
 
-    /// A will that is kept will be sent, so this is the only time at which it can be refused.
+    /// Whether the limits let the user store a will whose payload has `len` bytes, in place of that
+    /// of the client `known`. A will that is kept will be sent, so it can only be refused now.
     pub(super) fn may_keep_will(&self, user: u64, len: u32, known: Option<&Client>) -> bool {
         let replaced_len = known
             .and_then(|known| known.will.as_ref())
@@ -143,80 +155,86 @@ impl Store {
 }
 
 impl Messages {
-    /// Publishes the message with this number, and ends its holder.
-    fn publish(
-        &mut self,
-        store: &mut Store,
-        (message, summary): (u64, Summary),
-        letter: Letter,
-        is_refused: bool,
-    ) {
+    /// Retains a message if it has that flag, makes a dead letter of it for the other queues, and
+    /// has it matched with the store's own subscriptions.
+    fn publish(&mut self, store: &mut Store, unmatched: Unmatched, letter: Letter) {
+        let message = unmatched.message;
+        let summary = &unmatched.summary;
         if summary.retain {
-            self.retain(store, letter.user, message, &summary);
+            self.retain(store, letter.user, message, summary);
         }
+
         // A full queue may refuse a message with QoS 0, as it does when the message comes from its
         // publisher.
         let is_at_least_once = summary.qos > Qos::AtMostOnce || letter.will_len.is_some();
-        self.share(message);
-        let number = self.send_on(
-            message,
-            Reason::Expired,
-            Route {
-                is_at_least_once,
-                ..Route::default()
-            },
-        );
-        store.add_letter(number, letter);
-        self.enqueue(
-            store,
-            Unmatched {
-                message,
-                summary,
-                is_refused,
-            },
-        );
+        let route = Route {
+            is_at_least_once,
+            ..Route::default()
+        };
+        self.add_holder(message);
+        let letter_number = self.dead_letter_holder(message, Reason::Expired, route);
+        store.add_letter(letter_number, letter);
+
+        self.enqueue(store, unmatched);
     }
 
-    /// Accepts a publish, unless its packet id shows that it is a repeat. Returns false if it is
-    /// refused.
+    /// Publishes a message that a connection has forwarded, unless a limit refuses it or its packet
+    /// id shows that it is a repeat.
     pub(super) fn forward(
         &mut self,
         store: &mut Store,
         session: SessionId,
         forward: &mqtt::Forward,
-        (log_ref, mut summary): (LogRef, Summary),
-    ) -> bool {
-        let owned = store.owners.get(&session).cloned();
-        let user = owned.as_ref().map_or(0, |id| store.clients[id].user);
+        message: LoggedMessage,
+    ) -> RequestOutcome {
+        let LoggedMessage {
+            log_ref,
+            mut summary,
+        } = message;
+        let client_id = store.owners.get(&session).cloned();
+        let user = client_id.as_ref().map_or(0, |id| store.clients[id].user);
         let mut is_refused = false;
-        // A salvage may have missed the Connect or a Release, and the publish was confirmed.
+
+        // A salvage checks nothing: it may have missed the Connect or a Release, and the publish
+        // was confirmed.
         if self.base.salvage_since.is_none() {
-            let is_unkept = summary.retain && !self.may_retain(store, user, log_ref, &summary);
+            let cannot_retain = summary.retain && !self.may_retain(store, user, log_ref, &summary);
             is_refused = store.is_refused(&summary, self);
+            let breaks_qos = summary.qos > Qos::AtMostOnce && (cannot_retain || is_refused);
             let is_full = store.is_full(user, Account::Forwards)
-                || self.is_overfull(store)
-                || (summary.qos > Qos::AtMostOnce && (is_unkept || is_refused));
-            summary.retain &= !is_unkept;
+                || self.has_too_many_dead_letters(store)
+                || breaks_qos;
+            if cannot_retain {
+                summary.retain = false;
+            }
+
             let unreleased_max = if store.is_full(user, Account::Sessions) {
                 UNRELEASED_MIN
             } else {
                 usize::MAX
             };
-            let verdict = self.change_owned(store, session, |_, _, client| {
+            let admission = self.change_owned(store, session, |_, _, client| {
                 client.admit(forward, is_full, unreleased_max)
             });
-            if let Err(is_accepted) = verdict.unwrap_or(Err(false)) {
-                return is_accepted;
+            match admission {
+                Some(Admission::Publish) => {}
+                Some(Admission::Repeat) => return RequestOutcome::Accepted,
+                Some(Admission::Refuse) | None => return RequestOutcome::Refused,
             }
         }
+
         let letter = Letter {
-            client: owned.unwrap_or_default(),
+            client: client_id.unwrap_or_default(),
             user,
             will_len: None,
         };
-        let message = self.keep(log_ref, &summary);
-        self.publish(store, (message, summary), letter, is_refused);
-        true
+        let unmatched = Unmatched {
+            message: self.keep(log_ref, &summary),
+            summary,
+            is_refused,
+        };
+        self.publish(store, unmatched, letter);
+        RequestOutcome::Accepted
     }
 
     /// Whether the client's last will is still on its way, and the client has to wait for that.
@@ -229,12 +247,14 @@ impl Messages {
         found.is_some_and(|(will, _)| self.base.now_ms.abs_diff(will.time_ms) < WILL_WAIT_MS)
     }
 
+    /// Keeps a message as a will, which is sent `delay_s` seconds after its connection has ended.
     pub(super) fn keep_will(
         &mut self,
-        (log_ref, summary): (LogRef, Summary),
+        message: LoggedMessage,
         delay_s: u32,
         lease: WillLease,
     ) -> Box<Will> {
+        let LoggedMessage { log_ref, summary } = message;
         Box::new(Will {
             delay_s,
             message: self.keep(log_ref, &summary),
@@ -244,65 +264,85 @@ impl Messages {
         })
     }
 
-    pub(super) fn cancel_will(&mut self, will: Option<Box<Will>>) {
-        will.into_iter()
-            .for_each(|will| self.release(will.message, Exit::Acknowledged));
+    /// Drops the client's will without publishing it, if there is one.
+    pub(super) fn cancel_will(&mut self, client: &mut Client) {
+        if let Some(will) = client.will.take() {
+            self.release_holder(will.message, Exit::Acknowledged);
+        }
     }
 
+    /// Publishes the client's will, if there is one. It is dropped if the user's token has expired.
     pub(super) fn send_will(&mut self, store: &mut Store, id: &ClientId, client: &mut Client) {
-        let agreed_ms = self.base.clock_lag.to_agreed_ms(self.base.now_ms);
-        let has_expired =
-            |will: &mut Box<Will>| will.lease.expires_ms.is_some_and(|ms| ms <= agreed_ms);
-        let expired = client.will.take_if(has_expired);
-        self.cancel_will(expired);
-        let Some(Will {
-            message: kept,
-            len,
-            mut summary,
-            ..
-        }) = client.will.take().map(|will| *will)
-        else {
+        let Some(will) = client.will.take() else {
             return;
         };
-        let log_ref = self.get(kept).log_ref;
-        // It may always replace a value such as "online".
-        summary.retain &= store.retained.contains_key(&summary.key)
+        let agreed_ms = self.base.clock_lag.to_agreed_ms(self.base.now_ms);
+        if will
+            .lease
+            .expires_ms
+            .is_some_and(|expires_ms| expires_ms <= agreed_ms)
+        {
+            self.release_holder(will.message, Exit::Acknowledged);
+            return;
+        }
+
+        let log_ref = self.get(will.message).log_ref;
+        let mut summary = will.summary;
+        // A will may always replace a retained value, such as "online".
+        let may_retain = store.retained.contains_key(&summary.key)
             || self.may_retain(store, client.user, log_ref, &summary);
-        // Its number and its expiry are those of a message that arrives now.
+        if !may_retain {
+            summary.retain = false;
+        }
+
+        // The will gets the number and the expiry of a message that arrives now.
         let message = self.keep(log_ref, &summary);
-        self.release(kept, Exit::Acknowledged);
+        self.release_holder(will.message, Exit::Acknowledged);
         let letter = Letter {
             client: id.clone(),
             user: client.user,
-            will_len: Some(len),
+            will_len: Some(will.len),
         };
-        self.publish(store, (message, summary), letter, false);
+        let unmatched = Unmatched {
+            message,
+            summary,
+            is_refused: false,
+        };
+        self.publish(store, unmatched, letter);
     }
 }
 
 impl Client {
-    /// Records a publish of its owner. If that must not be published, the error says whether it is
-    /// confirmed all the same.
+    /// Decides on a publish that the owner forwards, and records its number and its packet id.
+    /// `is_store_full` says whether a limit of the store refuses a new publish.
     fn admit(
         &mut self,
         forward: &mqtt::Forward,
-        is_full: bool,
+        is_store_full: bool,
         unreleased_max: usize,
-    ) -> Result<(), bool> {
+    ) -> Admission {
         let packet_id = Some(forward.packet_id as u16).filter(|id| *id > 0);
         let is_repeat = packet_id.is_some_and(|id| self.unreleased.contains(&id));
-        let is_full = !is_repeat
-            && (is_full || (packet_id.is_some() && self.unreleased.len() >= unreleased_max));
-        self.is_refused |= is_full && forward.is_repeated;
+        let has_too_many_ids = packet_id.is_some() && self.unreleased.len() >= unreleased_max;
+        let is_full = !is_repeat && (is_store_full || has_too_many_ids);
+        if is_full && forward.is_repeated {
+            self.is_refused = true;
+        }
         // An owner that is refused for good must not take its messages for delivered, and go past
         // the store.
         if !self.is_refused {
             self.last_forward = forward.number;
         }
-        if is_repeat || is_full || self.is_refused {
-            return Err(is_repeat);
+
+        if is_repeat {
+            return Admission::Repeat;
         }
-        self.unreleased.extend(packet_id);
-        Ok(())
+        if is_full || self.is_refused {
+            return Admission::Refuse;
+        }
+        if let Some(packet_id) = packet_id {
+            self.unreleased.insert(packet_id);
+        }
+        Admission::Publish
     }
 }

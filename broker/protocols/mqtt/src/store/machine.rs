@@ -1,4 +1,5 @@
-//! Puts the store on the base of all machines.
+//! The store as a replicated state machine: implements [`Rules`], the hooks that the base of all
+//! machines calls for entries, commands, snapshots and backups.
 
 use std::ops::Range;
 
@@ -16,8 +17,9 @@ use warren_proto::record::{Command, Exit, SessionId};
 
 use super::accounts::Account;
 use super::fan_out::Unmatched;
-use super::messages::{Messages, Summary};
-use super::{Performed, Store, StoreQuery};
+use super::messages::{LoggedMessage, Messages};
+use super::requests::RequestOutcome;
+use super::{Store, StoreQuery};
 use crate::wire::{Limits, Status, answer, request::Kind as Request};
 
 /// The limits until the first client connects, as in a store that is being restored.
@@ -33,6 +35,12 @@ const NO_LIMITS: Limits = Limits {
     keeps_qos_0: false,
 };
 
+/// The estimated size of a session in a snapshot without its names, in bytes.
+const SNAPSHOT_BYTES_PER_CLIENT: u64 = 128;
+
+/// A snapshot has about one byte for this many that the account for sessions counts.
+const ACCOUNT_BYTES_PER_SNAPSHOT_BYTE: u64 = 8;
+
 /// The state of one virtual host's store.
 #[derive(Clone, Debug)]
 pub struct StoreMachine {
@@ -40,14 +48,51 @@ pub struct StoreMachine {
     pub store: Store,
 }
 
-fn summarized(message: &Arrival<'_>) -> (LogRef, Summary) {
-    (message.log_ref, Summary::of(&message.stored))
-}
-
 impl StoreMachine {
     /// Where each of the store's messages is in the log.
     pub(super) fn log_refs(&self) -> impl Iterator<Item = LogRef> {
-        self.messages.from(0).map(|(_, kept)| kept.log_ref)
+        self.messages.iter_from(0).map(|(_, kept)| kept.log_ref)
+    }
+    /// Handles the sessions whose deadlines have passed, as far as the entry has steps left.
+    fn act_on_deadlines(&mut self, now_ms: u64) {
+        while self.messages.has_steps()
+            && let Some((due_ms, id)) = self.store.deadlines.first()
+            && *due_ms <= now_ms
+        {
+            let id = id.clone();
+            self.messages.act_on_deadline(&mut self.store, &id);
+            self.messages.spend_steps(1);
+        }
+    }
+
+    /// Removes the lost messages from one session's will and backlog.
+    fn remove_lost_of_client(
+        &mut self,
+        id: ClientId,
+        is_lost: impl Fn(LogRef) -> bool,
+        out: &mut Vec<Effect>,
+    ) {
+        let Self { messages, store } = self;
+        let mut client = store.take_client(&id).expect("no session ends meanwhile");
+        if let Some(will) = &client.will
+            && is_lost(messages.get(will.message).log_ref)
+        {
+            messages.release_holder(will.message, Exit::Lost);
+            client.will = None;
+        }
+
+        if let Some(backlog) = &mut client.backlog {
+            let sent_bytes_before = backlog.sent_bytes();
+            backlog.remove_messages(Exit::Lost, messages, is_lost);
+            // The owner may wait for a delivery that will not come. The next owner begins with what
+            // is left.
+            if backlog.sent_bytes() < sent_bytes_before
+                && let Some(owner) = client.owner
+            {
+                store.oust(owner, out);
+            }
+        }
+        messages.serve_and_put_back(store, id, client);
     }
 }
 
@@ -70,28 +115,22 @@ impl Rules for StoreMachine {
         &mut self.messages.base
     }
 
-    /// Does what is due or was left over. Each kind of work has the steps of an entry, so that none
-    /// keeps the others waiting.
+    /// Does the work that is due or was left over. Each kind of work gets a whole budget of steps,
+    /// so that none keeps the others waiting.
     fn open_entry(&mut self, entry: &LogEntry<'_>, out: &mut Vec<Effect>) {
-        let meta = entry.meta;
-        let Self { messages, store } = self;
-        messages.base.open_entry(meta);
-        messages.renew_steps();
-        messages.expire_retained(store);
-        messages.renew_steps();
-        while messages.has_steps()
-            && let Some((_, id)) = store
-                .deadlines
-                .first()
-                .filter(|(due_ms, _)| *due_ms <= meta.time_ms)
-                .cloned()
-        {
-            messages.act_on_deadline(store, &id);
-            messages.spend(1);
-        }
-        messages.renew_steps();
-        messages.serve_due(store);
-        messages.renew_steps();
+        self.messages.base.open_entry(entry.meta);
+
+        self.messages.renew_steps();
+        self.messages.expire_retained(&mut self.store);
+
+        self.messages.renew_steps();
+        self.act_on_deadlines(entry.meta.time_ms);
+
+        self.messages.renew_steps();
+        self.messages.serve_due(&mut self.store);
+        self.messages.apply_new_policies(&mut self.store);
+
+        self.messages.renew_steps();
         self.after_command(out);
     }
 
@@ -106,28 +145,21 @@ impl Rules for StoreMachine {
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        let Store {
-            unmatched,
-            due,
-            unreviewed,
-            deadlines,
-            expiries,
-            ..
-        } = &self.store;
-        let has_work = !unmatched.is_empty() || !due.is_empty() || unreviewed.is_some();
-        let times = [
-            has_work.then_some(0),
-            deadlines.first().map(|it| it.0),
-            expiries.first().map(|it| it.0),
-        ];
-        Some(
-            times
-                .into_iter()
-                .flatten()
-                .min()
-                .filter(|_| !self.base().ended)?
-                .max(self.base().now_ms + 1),
-        )
+        if self.base().ended {
+            return None;
+        }
+
+        let store = &self.store;
+        let has_work =
+            !store.unmatched.is_empty() || !store.due.is_empty() || store.unreviewed.is_some();
+        let work_ms = has_work.then_some(0);
+        let session_ms = store.deadlines.first().map(|(due_ms, _)| *due_ms);
+        let retained_ms = store.expiries.first().map(|(expires_ms, _)| *expires_ms);
+        let earliest_ms = [work_ms, session_ms, retained_ms]
+            .into_iter()
+            .flatten()
+            .min()?;
+        Some(earliest_ms.max(self.base().now_ms + 1))
     }
 
     /// Publishes wait while earlier ones are not matched with the subscriptions yet. Calls pass
@@ -151,13 +183,13 @@ impl Rules for StoreMachine {
     /// same, unless it is from a queue that will send it again.
     fn publish(&mut self, _: u32, message: &Arrival<'_>, _: &mut Vec<Effect>) -> Verdict {
         let Self { messages, store } = self;
-        let (log_ref, summary) = summarized(message);
+        let LoggedMessage { log_ref, summary } = LoggedMessage::from_arrival(message);
         let may_refuse =
             messages.base.salvage_since.is_none() && !messages.base.is_repeat(&message.stored);
         let is_refused = may_refuse && store.is_refused(&summary, messages);
-        if (may_refuse && messages.is_overfull(store))
-            || (is_refused && message.stored.origin.is_some())
-        {
+        let is_store_full = may_refuse && messages.has_too_many_dead_letters(store);
+        let will_be_sent_again = is_refused && message.stored.origin.is_some();
+        if is_store_full || will_be_sent_again {
             messages.base.totals.refused += 1;
             return Verdict::Refused;
         }
@@ -184,14 +216,8 @@ impl Rules for StoreMachine {
         if was_dead_letter {
             return Verdict::Accepted;
         }
-        let is_restored = self
-            .messages
-            .restore(&mut self.store, summarized(message), state);
-        if is_restored {
-            Verdict::Accepted
-        } else {
-            Verdict::Refused
-        }
+        self.messages
+            .restore(&mut self.store, LoggedMessage::from_arrival(message), state)
     }
 
     fn call(
@@ -208,18 +234,13 @@ impl Rules for StoreMachine {
             None if request.is_system() => SessionId::SYSTEM,
             None => return Err(Malformed),
         };
-        match self.messages.perform(
-            &mut self.store,
-            (session, seq),
-            &request,
-            message.map(summarized),
-            out,
-        ) {
-            Performed::Accepted => self
-                .messages
-                .answer(&self.store, session, seq, &request, out),
-            Performed::Failed(status) => out.push(answer(session, seq, status.into())),
-            Performed::Refused => return Ok(Verdict::Refused),
+
+        let message = message.map(LoggedMessage::from_arrival);
+        let Self { messages, store } = self;
+        match messages.perform(store, session, seq, &request, message, out) {
+            RequestOutcome::Accepted => messages.answer(store, session, seq, &request, out),
+            RequestOutcome::Failed(status) => out.push(answer(session, seq, status.into())),
+            RequestOutcome::Refused => return Ok(Verdict::Refused),
         }
         Ok(Verdict::Accepted)
     }
@@ -268,46 +289,40 @@ impl Rules for StoreMachine {
     }
 
     fn clear(&mut self) -> u64 {
+        // The dead letters stay until their targets have them.
         let letters = std::mem::take(&mut self.store.letters);
         self.store = Store::default();
-        letters
-            .into_iter()
-            .for_each(|(number, letter)| self.store.add_letter(number, letter));
+        for (number, letter) in letters {
+            self.store.add_letter(number, letter);
+        }
         self.messages.clear()
     }
 
     fn session_ended(&mut self, _: u32, session: SessionId) {
         self.store.ousted.remove(&session);
         self.store.routes.session_ended(session);
-        self.messages.leave(&mut self.store, session);
+        self.messages.end_ownership(&mut self.store, session);
     }
 
     fn remind_session(&self, slot: u32, out: &mut Vec<Effect>) {
-        self.store
-            .owners
-            .get(&self.base().session(slot))
-            .into_iter()
-            .for_each(|id| self.store.tell_forwarded(id, out));
+        if let Some(id) = self.store.owners.get(&self.base().session(slot)) {
+            self.store.send_forward_progress(id, out);
+        }
     }
 
     fn repeat_notices(&self, _: RepeatCause, out: &mut Vec<Effect>) {
-        out.extend(
-            self.store
-                .ousted
-                .iter()
-                .map(|session| answer(*session, 0, Status::Ousted.into())),
-        );
+        for session in &self.store.ousted {
+            out.push(answer(*session, 0, Status::Ousted.into()));
+        }
     }
 
     fn redeliver(&self, slot: u32, _: &Resync, out: &mut Vec<Effect>) -> Redelivered {
         let session = self.base().session(slot);
-        let backlog = self
-            .store
-            .owned_by(session)
-            .and_then(|(_, client)| client.backlog.as_ref());
-        backlog
-            .into_iter()
-            .for_each(|backlog| backlog.repeat(session, 0, &self.messages, out));
+        if let Some((_, client)) = self.store.owned_by(session)
+            && let Some(backlog) = &client.backlog
+        {
+            backlog.resend(session, 0, &self.messages, out);
+        }
         Redelivered::All
     }
 
@@ -322,7 +337,7 @@ impl Rules for StoreMachine {
 
     fn list(&self, from: u64, count: usize) -> Vec<Listed> {
         self.messages
-            .from(from)
+            .iter_from(from)
             .take(count)
             .map(|(number, kept)| Listed {
                 number,
@@ -345,60 +360,46 @@ impl Rules for StoreMachine {
             Account::Backlog,
             Account::KeptBacklog,
         ];
-        size_of::<Store>()
-            + accounts
-                .map(|account| self.usage()[account])
-                .iter()
-                .sum::<u64>() as usize
+        let usage = self.usage();
+        let bytes: u64 = accounts.into_iter().map(|account| usage[account]).sum();
+        size_of::<Store>() + bytes as usize
     }
 
     fn query(&self, question: &str) -> Option<String> {
-        serde_json::to_string(
-            &serde_json::from_str::<StoreQuery>(question)
-                .ok()?
-                .read(self),
-        )
-        .ok()
+        let query: StoreQuery = serde_json::from_str(question).ok()?;
+        serde_json::to_string(&query.read(self)).ok()
     }
 
     fn remove_lost(&mut self, lost: LostData<'_>, out: &mut Vec<Effect>) {
         let is_lost = |log_ref: LogRef| lost.contains(log_ref);
         let Self { messages, store } = self;
         let lost_before = messages.base.totals.gone[Exit::Lost];
-        let retained = store
+
+        let lost_keys: Vec<_> = store
             .retained
             .iter()
-            .filter(|(_, retained)| is_lost(messages.get(retained.message).log_ref));
-        for key in Vec::from_iter(retained.map(|(key, _)| key.clone())) {
+            .filter(|(_, retained)| is_lost(messages.get(retained.message).log_ref))
+            .map(|(key, _)| key.clone())
+            .collect();
+        for key in lost_keys {
             messages.delete_retained(store, &key, Exit::Lost);
         }
+
         for unmatched in std::mem::take(&mut store.unmatched) {
-            match is_lost(messages.get(unmatched.message).log_ref) {
-                true => messages.release(unmatched.message, Exit::Lost),
-                false => store.unmatched.push_back(unmatched),
+            if is_lost(messages.get(unmatched.message).log_ref) {
+                messages.release_holder(unmatched.message, Exit::Lost);
+            } else {
+                store.unmatched.push_back(unmatched);
             }
         }
-        for id in Vec::<ClientId>::from_iter(store.clients.keys().cloned()) {
-            let mut client = store.take(&id).expect("no session ends meanwhile");
-            let will = client
-                .will
-                .take_if(|will| is_lost(messages.get(will.message).log_ref));
-            will.into_iter()
-                .for_each(|will| messages.release(will.message, Exit::Lost));
-            let had_deliveries = client
-                .backlog
-                .iter_mut()
-                .any(|backlog| backlog.remove(Exit::Lost, messages, is_lost));
-            // Its owner may wait for a delivery that will not come. The next one begins with what
-            // is left.
-            client
-                .owner
-                .filter(|_| had_deliveries)
-                .into_iter()
-                .for_each(|owner| store.oust(owner, out));
-            messages.serve(store, id, client);
+
+        let ids: Vec<ClientId> = store.clients.keys().cloned().collect();
+        for id in ids {
+            self.remove_lost_of_client(id, is_lost, out);
         }
-        messages.base.losses.messages += messages.base.totals.gone[Exit::Lost] - lost_before;
+
+        let base = &mut self.messages.base;
+        base.losses.messages += base.totals.gone[Exit::Lost] - lost_before;
     }
 
     fn write_state(&self, out: &mut Writer, _: &Positions) {
@@ -409,17 +410,17 @@ impl Rules for StoreMachine {
     fn read_state(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         self.messages.read(input)?;
         self.store = input.take()?;
-        ensure(
-            self.store.finish_restore(&mut self.messages),
-            "held message",
-        )?;
+        let restored = self.store.finish_restore(&mut self.messages);
+        ensure(restored.is_ok(), "held message")?;
+
         let entries: Vec<_> = self.log_refs().map(|log_ref| (log_ref.index, 1)).collect();
         self.base_mut().finish_restore(input, entries.into_iter())
     }
 
     fn snapshot_bytes(&self) -> u64 {
-        // Beside its names, a snapshot has few bytes of what an account counts.
-        128 * self.store.clients.len() as u64 + self.store.accounts.total[Account::Sessions] / 8
+        let account_bytes = self.store.accounts.total[Account::Sessions];
+        SNAPSHOT_BYTES_PER_CLIENT * self.store.clients.len() as u64
+            + account_bytes / ACCOUNT_BYTES_PER_SNAPSHOT_BYTE
     }
 
     fn open_backup(&self, base: Base) -> AnyMachine {

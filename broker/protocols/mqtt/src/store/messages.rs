@@ -1,13 +1,13 @@
 //! The messages that a store keeps, by their numbers.
 //!
 //! A message is kept once, however many *holders* it has: a will, a retained value, each session
-//! that it waits for. On the balance, each holder counts as a message.
+//! that it waits for. In the queue's statistics, each holder counts as a message.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use warren_machines::base::snapshot::{Error, NUMBER_MAX, Reader, Writer, ensure};
-use warren_machines::base::{Base, Effect, Leaving, LogRef, Reason, Route, Stats};
+use warren_machines::base::{Arrival, Base, Effect, Leaving, LogRef, Reason, Route, Stats};
 use warren_model::mqtt::Qos;
 use warren_model::mqtt::message::{Publisher, publisher_of};
 use warren_model::name::{ClientId, RoutingKey};
@@ -15,15 +15,17 @@ use warren_proto::record::{Exit, Stored};
 
 use super::accounts::{Charges, Payer};
 
+/// The messages of a store, with the machine's base and the budget of the current entry.
 #[derive(Clone, Debug)]
 pub(super) struct Messages {
     pub(super) base: Base,
-    kept: BTreeMap<u64, Kept>,
+    kept: BTreeMap<u64, KeptMessage>,
     last_number: u64,
-    /// The size of the publish payloads, and the sums of [`Kept::holders`] and
-    /// [`Kept::deliveries`].
+    /// The size of all publish payloads.
     bytes: u64,
+    /// The sum of [`KeptMessage::holders`] over all messages.
     holders: u64,
+    /// The sum of [`KeptMessage::deliveries`] over all messages.
     deliveries: u64,
     pub(super) charges: Charges,
     /// What the command that is being applied has caused, other than its answer.
@@ -33,8 +35,9 @@ pub(super) struct Messages {
     steps_left: usize,
 }
 
+/// What the store remembers of a message. The message itself stays in the log.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Kept {
+pub(super) struct KeptMessage {
     pub(super) log_ref: LogRef,
     /// The size of its body.
     pub(super) size: u32,
@@ -42,9 +45,10 @@ pub(super) struct Kept {
     /// How many of its holders are unfinished deliveries.
     deliveries: u32,
     pub(super) is_retained: bool,
-    /// When it has arrived, and the first time at which it has expired, in milliseconds since 1970;
-    /// `u64::MAX`: never.
+    /// When the message has arrived, in milliseconds since 1970.
     pub(super) time_ms: u64,
+    /// The first time at which the message has expired, in milliseconds since 1970; `u64::MAX`:
+    /// never.
     pub(super) expires_ms: u64,
 }
 
@@ -59,8 +63,23 @@ pub(super) struct Summary {
     pub(super) ttl_ms: Option<u64>,
 }
 
+/// A message that has come with a command, and has no number yet.
+pub(super) struct LoggedMessage {
+    pub(super) log_ref: LogRef,
+    pub(super) summary: Summary,
+}
+
+impl LoggedMessage {
+    pub(super) fn from_arrival(arrival: &Arrival<'_>) -> Self {
+        Self {
+            log_ref: arrival.log_ref,
+            summary: Summary::from_stored(&arrival.stored),
+        }
+    }
+}
+
 impl Summary {
-    pub(super) fn of(message: &Stored<'_>) -> Self {
+    fn from_stored(message: &Stored<'_>) -> Self {
         let Publisher {
             qos,
             retain,
@@ -79,21 +98,20 @@ impl Summary {
 
 impl Messages {
     pub(super) fn new(base: Base) -> Self {
-        let (last_number, bytes, holders, deliveries, charges, steps_left) = Default::default();
         Self {
             base,
             kept: BTreeMap::new(),
-            last_number,
-            bytes,
-            holders,
-            deliveries,
-            charges,
+            last_number: 0,
+            bytes: 0,
+            holders: 0,
+            deliveries: 0,
+            charges: Charges::default(),
             effects: Vec::new(),
-            steps_left,
+            steps_left: 0,
         }
     }
 
-    /// The same messages on another base.
+    /// Copies the messages onto another base, for a backup snapshot.
     pub(super) fn copy(&self, base: Base) -> Self {
         Self {
             base,
@@ -108,49 +126,50 @@ impl Messages {
         self.kept.len()
     }
 
+    /// The store's lengths as a queue, in which each holder counts as a message.
     pub(super) fn contents(&self) -> Stats {
-        let Self {
-            bytes,
-            holders,
-            deliveries,
-            ..
-        } = *self;
         Stats {
-            ready: holders - deliveries,
-            unacked: deliveries,
-            ready_bytes: bytes,
+            ready: self.holders - self.deliveries,
+            unacked: self.deliveries,
+            ready_bytes: self.bytes,
             ..Stats::default()
         }
     }
 
+    /// The number that the next message will get.
     pub(super) fn next_number(&self) -> u64 {
         self.last_number + 1
     }
 
-    /// `None` if the message has no holder left.
-    pub(super) fn find(&self, number: u64) -> Option<&Kept> {
+    /// The message with this number; `None` if it has no holder left.
+    pub(super) fn find(&self, number: u64) -> Option<&KeptMessage> {
         self.kept.get(&number)
     }
 
-    /// For a holder of the message.
-    pub(super) fn get(&self, number: u64) -> &Kept {
+    /// The message with this number, which the caller holds.
+    ///
+    /// # Panics
+    ///
+    /// If the message has no holder.
+    pub(super) fn get(&self, number: u64) -> &KeptMessage {
         self.find(number)
             .expect("a message is kept while it has holders")
     }
 
-    pub(super) fn get_mut(&mut self, number: u64) -> &mut Kept {
+    pub(super) fn get_mut(&mut self, number: u64) -> &mut KeptMessage {
         self.kept
             .get_mut(&number)
             .expect("a message is kept while it has holders")
     }
 
     /// The messages from this number on, ascending.
-    pub(super) fn from(&self, number: u64) -> impl Iterator<Item = (u64, &Kept)> {
+    pub(super) fn iter_from(&self, number: u64) -> impl Iterator<Item = (u64, &KeptMessage)> {
         self.kept
             .range(number..)
             .map(|(number, kept)| (*number, kept))
     }
 
+    /// Refills the budget of steps, which bounds the work of one log entry.
     pub(super) fn renew_steps(&mut self) {
         self.steps_left = self.base.config.bounds.expired_max;
     }
@@ -159,7 +178,7 @@ impl Messages {
         self.steps_left > 0
     }
 
-    pub(super) fn spend(&mut self, steps: usize) {
+    pub(super) fn spend_steps(&mut self, steps: usize) {
         self.steps_left = self.steps_left.saturating_sub(steps);
     }
 
@@ -171,97 +190,93 @@ impl Messages {
         let expires_ms = message
             .ttl_ms
             .map_or(u64::MAX, |ttl_ms| time_ms.saturating_add(ttl_ms.max(1)));
-        let size = message.size;
-        let holders = 1;
-        let deliveries = 0;
-        let is_retained = false;
+        let kept = KeptMessage {
+            log_ref,
+            size: message.size,
+            holders: 1,
+            deliveries: 0,
+            is_retained: false,
+            time_ms,
+            expires_ms,
+        };
+
         self.last_number += 1;
-        self.insert(
-            self.last_number,
-            Kept {
-                log_ref,
-                size,
-                holders,
-                deliveries,
-                is_retained,
-                time_ms,
-                expires_ms,
-            },
-        );
+        self.insert(self.last_number, kept);
         self.base.live_entries.add_to(log_ref.index);
         self.base.totals.published += 1;
         self.last_number
     }
 
-    fn insert(&mut self, number: u64, kept: Kept) {
-        self.kept.insert(number, kept);
+    fn insert(&mut self, number: u64, kept: KeptMessage) {
+        let replaced = self.kept.insert(number, kept);
+        assert!(replaced.is_none(), "a message number is used once");
         self.bytes += u64::from(kept.log_ref.len);
         self.holders += u64::from(kept.holders);
         self.deliveries += u64::from(kept.deliveries);
     }
 
     /// Gives a message another holder.
-    pub(super) fn share(&mut self, number: u64) {
+    pub(super) fn add_holder(&mut self, number: u64) {
         self.get_mut(number).holders += 1;
         self.holders += 1;
         self.base.totals.diverted += 1;
     }
 
-    /// Must be called when a backlog gets a holder, and [`Messages::refund`] before that ends.
+    /// Puts a message on the payer's accounts when a backlog begins to hold it.
+    /// [`Messages::refund`] must be called before the backlog releases it.
     pub(super) fn charge(&mut self, payer: Payer, number: u64) {
         self.charges
             .add(payer, number, self.get(number).log_ref.len);
     }
 
+    /// Takes a message off the payer's accounts, which undoes one [`Messages::charge`].
     pub(super) fn refund(&mut self, payer: Payer, number: u64) {
         self.charges
             .remove(payer, number, self.get(number).log_ref.len);
     }
 
-    /// Must be called when a holder becomes an unfinished delivery.
+    /// Counts one holder of a message as an unfinished delivery.
     pub(super) fn begin_delivery(&mut self, number: u64) {
         self.get_mut(number).deliveries += 1;
         self.deliveries += 1;
         self.base.totals.delivered += 1;
     }
 
+    /// Stops counting one holder of a message as an unfinished delivery.
     pub(super) fn end_delivery(&mut self, number: u64) {
         self.get_mut(number).deliveries -= 1;
         self.deliveries -= 1;
     }
 
-    /// Ends a holder.
-    pub(super) fn release(&mut self, number: u64, exit: Exit) {
+    /// Removes one holder of a message, and counts it as having left the queue by `exit`.
+    pub(super) fn release_holder(&mut self, number: u64, exit: Exit) {
         self.base.exits().remove(Leaving::Untracked(1), exit);
         self.remove_holder(number);
     }
 
-    /// Turns a holder into a dead letter, and returns the number of that.
-    pub(super) fn send_on(&mut self, number: u64, reason: Reason, route: Route) -> u64 {
+    /// Turns one holder of a message into a dead letter, and returns the dead letter's number.
+    pub(super) fn dead_letter_holder(&mut self, number: u64, reason: Reason, route: Route) -> u64 {
         let log_ref = self.get(number).log_ref;
         self.base.live_entries.add_to(log_ref.index);
         self.remove_holder(number);
         self.base.add_dead_letter(log_ref, reason, route)
     }
 
+    /// Removes one holder of a message, and forgets the message if that was the last one.
     fn remove_holder(&mut self, number: u64) {
         self.holders -= 1;
         let kept = self.get_mut(number);
         kept.holders -= 1;
-        if let Kept {
-            holders: 0,
-            log_ref,
-            ..
-        } = *kept
-        {
+        if kept.holders == 0 {
+            let log_ref = kept.log_ref;
             self.kept.remove(&number);
             self.bytes -= u64::from(log_ref.len);
             self.base.live_entries.remove(log_ref.index);
         }
     }
 
-    /// Gives a message a place in the entry that is being applied. One that is being delivered
-    /// stays where it is, because the leader may have yet to read it there.
+    /// Points a message to its copy in the entry that is being applied. A message that is being
+    /// delivered stays where it is, because the leader may have yet to read it there.
     pub(super) fn relocate(&mut self, number: u64, log_ref: LogRef) {
         let kept = self.get_mut(number);
         if kept.deliveries == 0 && kept.log_ref.len == log_ref.len {
@@ -274,18 +289,23 @@ impl Messages {
     /// Forgets all messages, and returns how many holders they had. They are still counted in their
     /// entries.
     pub(super) fn clear(&mut self) -> u64 {
-        (self.kept, self.bytes, self.deliveries, self.charges) = Default::default();
+        self.kept = BTreeMap::new();
+        self.bytes = 0;
+        self.deliveries = 0;
+        self.charges = Charges::default();
         std::mem::take(&mut self.holders)
     }
 
+    /// Writes the messages' part of a snapshot.
     pub(super) fn write(&self, out: &mut Writer) {
         out.put(self.last_number);
         out.list(self.kept.iter());
     }
 
+    /// Reads the messages' part of a snapshot, and checks that it is consistent.
     pub(super) fn read(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         self.last_number = input.take()?;
-        while let Some((number, kept)) = input.item::<(u64, Kept)>()? {
+        while let Some((number, kept)) = input.item::<(u64, KeptMessage)>()? {
             let is_new = (1..=self.last_number).contains(&number) && self.find(number).is_none();
             ensure(
                 is_new && kept.holders >= kept.deliveries.max(1),

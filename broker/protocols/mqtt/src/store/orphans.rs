@@ -11,15 +11,25 @@ use serde::{Deserialize, Serialize};
 use super::Store;
 use crate::wire::Checked;
 
-/// Further announcements wait. From half as many on, the leader makes room by checking the oldest
-/// ones early.
+/// The most announcements that may be unchecked; further ones have to be repeated. From half as
+/// many on, the leader makes room by checking the oldest ones early.
 const ANNOUNCED_MAX: usize = 16_384;
 
+/// The announcements that the leader has yet to check.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Announced {
     /// By the announcement's number: when the queue has to be checked, and its name.
     queues: BTreeMap<u64, (u64, String)>,
+    /// The number of the latest announcement.
     last: u64,
+}
+
+/// A connection's notice that it is about to declare a queue.
+pub(super) struct Announcement<'a> {
+    pub(super) number: u64,
+    /// When the leader has to check the queue, in the store's time; 0: at once.
+    pub(super) due_ms: u64,
+    pub(super) queue: &'a str,
 }
 
 impl Store {
@@ -27,37 +37,47 @@ impl Store {
     /// gives up on a request.
     pub const GRACE_MS: u64 = 30_000;
 
-    /// The announcements that the leader has yet to check, the oldest first: the number, when it is
-    /// due, and the name.
-    pub fn announced(&self) -> impl DoubleEndedIterator<Item = (u64, u64, &str)> {
-        let early = self.announced.last.saturating_sub(ANNOUNCED_MAX as u64 / 2);
-        let queues = self.announced.queues.iter();
-        queues.map(move |(number, (due_ms, name))| {
-            (
-                *number,
-                if *number <= early { 0 } else { *due_ms },
-                name.as_str(),
-            )
-        })
+    /// The announcements that the leader has yet to check, the oldest first.
+    pub(super) fn announcements(&self) -> impl Iterator<Item = Announcement<'_>> {
+        let last_urgent = self.announced.last.saturating_sub(ANNOUNCED_MAX as u64 / 2);
+        self.announced
+            .queues
+            .iter()
+            .map(move |(&number, (due_ms, queue))| Announcement {
+                number,
+                due_ms: if number <= last_urgent { 0 } else { *due_ms },
+                queue,
+            })
     }
 
-    /// Returns false if there is no room.
-    pub(super) fn announce(&mut self, name: &str, now_ms: u64) -> bool {
-        let Announced { queues, last } = &mut self.announced;
-        let has_room = queues.len() < ANNOUNCED_MAX;
-        if has_room {
-            *last += 1;
-            queues.insert(*last, (now_ms.saturating_add(Self::GRACE_MS), name.into()));
+    /// Whether the latest unchecked announcement is for the queue with this name.
+    pub(super) fn is_last_announced(&self, name: &str) -> bool {
+        let last = self.announced.queues.values().next_back();
+        last.is_some_and(|(_, queue)| queue == name)
+    }
+
+    pub(super) fn has_room_for_announcement(&self) -> bool {
+        self.announced.queues.len() < ANNOUNCED_MAX
+    }
+
+    /// Records that a connection is about to declare the queue with this name.
+    pub(super) fn announce(&mut self, name: &str, now_ms: u64) {
+        let due_ms = now_ms.saturating_add(Self::GRACE_MS);
+        self.announced.last += 1;
+        self.announced
+            .queues
+            .insert(self.announced.last, (due_ms, name.into()));
+    }
+
+    /// Forgets the announcements that the leader has checked. Their queues that have neither a
+    /// binding nor a holder are pending deletion.
+    pub(super) fn give_up_orphans(&mut self, checked: &Checked) {
+        let first_unchecked = checked.last.saturating_add(1);
+        self.announced.queues = self.announced.queues.split_off(&first_unchecked);
+        for group in &checked.unbound {
+            if !self.holders.contains_key(group) {
+                self.pending_deletions.insert(*group);
+            }
         }
-        has_room
-    }
-
-    pub(super) fn give_up_orphans(&mut self, Checked { last, unbound }: &Checked) {
-        self.announced.queues = self.announced.queues.split_off(&last.saturating_add(1));
-        self.pending_deletions.extend(
-            unbound
-                .iter()
-                .filter(|group| !self.holders.contains_key(group)),
-        );
     }
 }

@@ -9,8 +9,10 @@ use warren_proto::record::{Exit, SessionId};
 use super::{Client, StoreMachine, Usage};
 use crate::wire::{Hold, Limits};
 
-/// A page ends after so many rows, or when its names have so many bytes.
+/// The most rows of a page.
 const ROWS_MAX: usize = 1_000;
+
+/// A page ends when its names have this many bytes.
 const BYTES_MAX: usize = 1 << 20;
 
 /// The sessions of a page share this many subscriptions.
@@ -27,14 +29,16 @@ pub struct StoreQuery {
     pub count: usize,
 }
 
+/// The answer to a [`StoreQuery`]: one page of rows, and the totals of the store.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct StorePage {
     pub sessions: Vec<SessionRow>,
     pub retained: Vec<RetainedRow>,
     /// The `from` of the next page, if there is one.
     pub next: Option<String>,
-    /// The totals of the store.
+    /// The number of sessions in the whole store.
     pub sessions_len: usize,
+    /// The number of retained messages in the whole store.
     pub retained_len: usize,
     /// How many messages sessions have not got because of a limit, if no dead-letter exchange has
     /// got them either.
@@ -43,7 +47,7 @@ pub struct StorePage {
     pub limits: Limits,
 }
 
-/// Times are in milliseconds since 1970.
+/// What operators see of one MQTT session. Times are in milliseconds since 1970.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SessionRow {
     pub client_id: ClientId,
@@ -58,39 +62,71 @@ pub struct SessionRow {
     pub subscriptions: (usize, Vec<(RoutingKey, u8)>),
     /// How many messages wait, the size of their bodies, and how many deliveries are unfinished.
     pub lengths: (u64, u64, u64),
-    /// The limits for the first two while it is absent.
+    /// The limits for the number and the size of the waiting messages while the client is absent.
     pub limits: [Option<u64>; 2],
     pub dropped: u64,
 }
 
+/// What operators see of one retained message.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RetainedRow {
     pub key: RoutingKey,
-    /// Its number in the store's queue.
+    /// The message's number in the store's queue.
     pub number: u64,
-    /// Its stored size, with topic and properties.
+    /// The message's stored size, with topic and properties.
     pub len: u32,
-    /// In milliseconds since 1970.
+    /// When the message expires, in milliseconds since 1970.
     pub expires_ms: Option<u64>,
 }
 
+/// Decides where a page ends, while it is offered names in ascending order.
+struct PageBudget<'a> {
+    query: &'a StoreQuery,
+    rows: usize,
+    bytes: usize,
+    /// The first wanted name for which the page had no room.
+    next: Option<String>,
+}
+
+impl PageBudget<'_> {
+    /// Counts a row that has `extra_bytes` beside its name. Returns false if the page ends before
+    /// that row.
+    fn try_add(&mut self, name: &str, extra_bytes: usize) -> bool {
+        if !name.starts_with(&self.query.prefix) {
+            return false;
+        }
+        if self.rows >= self.query.count.min(ROWS_MAX) || self.bytes >= BYTES_MAX {
+            self.next = Some(name.to_owned());
+            return false;
+        }
+        self.rows += 1;
+        self.bytes += name.len() + extra_bytes;
+        true
+    }
+}
+
 impl StorePage {
-    /// How many subscriptions each of this many sessions shows.
+    /// The most subscriptions that each row shows in a page of `sessions` rows.
     pub fn subscriptions_max(sessions: usize) -> usize {
         SUBSCRIPTIONS_MAX / sessions.max(1)
     }
 }
 
 impl SessionRow {
-    fn of(id: &ClientId, client: &Client, defaults: &Limits, shown_max: usize) -> Self {
+    /// Describes a session, with at most `shown_max` of its subscriptions.
+    fn new(id: &ClientId, client: &Client, defaults: &Limits, shown_max: usize) -> Self {
         let backlog = client.backlog.as_deref();
         let subscriptions = backlog.map(|backlog| {
             let shown = backlog
                 .subscriptions()
                 .take(shown_max)
-                .map(|(key, it)| (key.clone(), it.options.qos as u8));
+                .map(|(key, subscription)| (key.clone(), subscription.options.qos as u8));
             (backlog.subscriptions().len(), shown.collect())
         });
+        let lengths = backlog.map(|backlog| backlog.lengths()).unwrap_or_default();
+        let limits = backlog
+            .map(|backlog| backlog.limits_while_absent(defaults))
+            .unwrap_or_default();
         Self {
             client_id: id.clone(),
             owner: client.owner,
@@ -100,17 +136,17 @@ impl SessionRow {
             has_will: client.will.is_some(),
             holds: client.holds.clone(),
             subscriptions: subscriptions.unwrap_or_default(),
-            lengths: backlog.map(|backlog| backlog.lengths()).unwrap_or_default(),
-            limits: backlog
-                .map(|backlog| backlog.limits(defaults))
-                .unwrap_or_default(),
+            lengths: (lengths.waiting, lengths.waiting_bytes, lengths.sent),
+            limits: [limits.len_max, limits.bytes_max],
             dropped: backlog.map_or(0, |backlog| backlog.dropped),
         }
     }
 }
 
 impl StoreQuery {
-    pub fn read(&self, machine @ StoreMachine { messages, store }: &StoreMachine) -> StorePage {
+    /// Reads the page that this query asks for.
+    pub fn read(&self, machine: &StoreMachine) -> StorePage {
+        let StoreMachine { messages, store } = machine;
         let mut page = StorePage {
             sessions_len: store.clients.len(),
             retained_len: store.retained.len(),
@@ -119,51 +155,63 @@ impl StoreQuery {
             limits: store.limits,
             ..StorePage::default()
         };
+
         let from = self.from.as_str().max(&self.prefix);
-        let mut rows = 0;
-        let mut bytes = 0;
-        let mut takes = |name: &str, more_bytes: usize| {
-            let is_wanted = name.starts_with(&self.prefix);
-            let has_room = rows < self.count.min(ROWS_MAX) && bytes < BYTES_MAX;
-            page.next = (is_wanted && !has_room).then(|| name.to_owned());
-            rows += 1;
-            bytes = bytes + name.len() + more_bytes;
-            is_wanted && has_room
+        let mut budget = PageBudget {
+            query: self,
+            rows: 0,
+            bytes: 0,
+            next: None,
         };
         if self.is_for_retained {
-            let all = store
-                .retained
-                .range::<str, _>((Bound::Included(from), Bound::Unbounded));
-            let row = |(key, retained): (&RoutingKey, &super::Retained)| {
-                let kept = messages.get(retained.message);
-                let expires_ms = Some(kept.expires_ms).filter(|expires_ms| *expires_ms < u64::MAX);
-                RetainedRow {
-                    key: key.clone(),
-                    number: retained.message,
-                    len: kept.log_ref.len,
-                    expires_ms,
-                }
-            };
-            page.retained = all.take_while(|(key, _)| takes(key, 0)).map(row).collect();
+            page.retained = machine.retained_rows(from, &mut budget);
         } else {
-            let held = |client: &Client| {
-                client
-                    .holds
-                    .iter()
-                    .map(|hold| hold.queue.len() + hold.filter.len())
-                    .sum()
-            };
-            let found = Vec::from_iter(
-                store
-                    .clients(from)
-                    .take_while(|(id, client)| takes(id, held(client))),
-            );
-            let shown_max = StorePage::subscriptions_max(found.len());
-            page.sessions = found
-                .iter()
-                .map(|(id, client)| SessionRow::of(id, client, &store.limits, shown_max))
-                .collect();
+            page.sessions = machine.session_rows(from, &mut budget);
         }
+        page.next = budget.next;
         page
+    }
+}
+
+impl StoreMachine {
+    /// The rows of the retained messages from the routing key `from` on, until the page ends.
+    fn retained_rows(&self, from: &str, budget: &mut PageBudget<'_>) -> Vec<RetainedRow> {
+        let keys = (Bound::Included(from), Bound::Unbounded);
+        let mut rows = Vec::new();
+        for (key, retained) in self.store.retained.range::<str, _>(keys) {
+            if !budget.try_add(key, 0) {
+                break;
+            }
+            let kept = self.messages.get(retained.message);
+            rows.push(RetainedRow {
+                key: key.clone(),
+                number: retained.message,
+                len: kept.log_ref.len,
+                expires_ms: (kept.expires_ms < u64::MAX).then_some(kept.expires_ms),
+            });
+        }
+        rows
+    }
+
+    /// The rows of the sessions from the client id `from` on, until the page ends.
+    fn session_rows(&self, from: &str, budget: &mut PageBudget<'_>) -> Vec<SessionRow> {
+        let mut clients = Vec::new();
+        for (id, client) in self.store.clients_from(from) {
+            let hold_bytes = client
+                .holds
+                .iter()
+                .map(|hold| hold.queue.len() + hold.filter.len())
+                .sum();
+            if !budget.try_add(id, hold_bytes) {
+                break;
+            }
+            clients.push((id, client));
+        }
+
+        let shown_max = StorePage::subscriptions_max(clients.len());
+        clients
+            .into_iter()
+            .map(|(id, client)| SessionRow::new(id, client, &self.store.limits, shown_max))
+            .collect()
     }
 }

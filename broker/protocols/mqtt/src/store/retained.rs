@@ -1,4 +1,5 @@
-//! The retained messages.
+//! The retained messages: the latest one of each topic, its expiry, and the lookups by which new
+//! subscriptions get them.
 
 use std::ops::Bound;
 
@@ -11,15 +12,17 @@ use warren_proto::record::{Exit, SessionId};
 
 use super::Store;
 use super::accounts::{self, Account, MESSAGE_BYTES, Usage};
-use super::messages::{Kept, Messages, Summary};
+use super::messages::{KeptMessage, Messages, Summary};
 use crate::names::is_hidden;
 use crate::wire::{self as mqtt, PagePart};
 
-/// A page of a lookup ends at this size, or when it has visited this many routing keys.
+/// A page of a lookup ends when its messages have this many bytes.
 const PAGE_BYTES: usize = 256 << 10;
+
+/// A page of a lookup ends when it has visited this many routing keys.
 pub(super) const PAGE_KEYS: usize = 1_024;
 
-/// A holder of a message.
+/// The retained message of a topic. It counts as a holder of that message.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Retained {
     pub(super) message: u64,
@@ -28,9 +31,10 @@ pub(super) struct Retained {
     pub(super) user: u64,
 }
 
-fn usage(key: &str, kept: &Kept) -> Usage {
-    let memory = MESSAGE_BYTES + accounts::name(key.len());
-    Usage::of([
+/// What a retained message adds to its user's accounts.
+fn usage(key: &str, kept: &KeptMessage) -> Usage {
+    let memory = MESSAGE_BYTES + accounts::name_bytes(key.len());
+    Usage::from_amounts([
         (Account::Retained, memory),
         (Account::RetainedPayloads, kept.log_ref.len.into()),
     ])
@@ -65,25 +69,32 @@ impl Store {
         })
     }
 
-    pub(super) fn add_retained(&mut self, key: RoutingKey, retained: Retained, kept: &Kept) {
+    /// Adds a retained message to the index, the accounts and the expiries.
+    pub(super) fn add_retained(&mut self, key: RoutingKey, retained: Retained, kept: &KeptMessage) {
         self.accounts.add(retained.user, usage(&key, kept));
-        self.expiries
-            .extend((kept.expires_ms < u64::MAX).then(|| (kept.expires_ms, key.clone())));
+        if kept.expires_ms < u64::MAX {
+            self.expiries.insert((kept.expires_ms, key.clone()));
+        }
         self.retained.insert(key, retained);
     }
 
-    /// Whether the user's retained messages and wills may grow by a message that replaces one of
-    /// this size.
+    /// Whether the limits for retained messages and wills let the user store a payload of `len`
+    /// bytes in place of one of `replaced_len` bytes.
     pub(super) fn has_room_for(&self, user: u64, len: u32, replaced_len: u32) -> bool {
-        let more = u64::from(len.saturating_sub(replaced_len));
-        more == 0
-            || (self.accounts.total[Account::RetainedPayloads] + more <= self.limits.bytes
-                && self.accounts.of(user, Account::RetainedPayloads) + more
-                    <= self.limits.user_bytes)
+        let growth = u64::from(len.saturating_sub(replaced_len));
+        if growth == 0 {
+            return true;
+        }
+
+        let store_bytes = self.accounts.total[Account::RetainedPayloads] + growth;
+        let user_bytes = self.accounts.used_by(user, Account::RetainedPayloads) + growth;
+        store_bytes <= self.limits.bytes && user_bytes <= self.limits.user_bytes
     }
 }
 
 impl Messages {
+    /// Whether the limits let the user retain this message. An empty one only deletes, so it is
+    /// always allowed.
     pub(super) fn may_retain(
         &self,
         store: &Store,
@@ -102,12 +113,12 @@ impl Messages {
             || (has_slot && store.has_room_for(user, log_ref.len, replaced.unwrap_or(0)))
     }
 
-    /// Makes the message with this number the retained one, as a new holder. An empty one only
-    /// deletes its predecessor.
+    /// Makes the message with this number the retained one of its topic, which adds a holder. An
+    /// empty message only deletes its predecessor.
     pub(super) fn retain(&mut self, store: &mut Store, user: u64, number: u64, message: &Summary) {
         self.delete_retained(store, &message.key, Exit::Acknowledged);
         if message.size > 0 {
-            self.share(number);
+            self.add_holder(number);
             self.get_mut(number).is_retained = true;
             let retained = Retained {
                 message: number,
@@ -118,35 +129,34 @@ impl Messages {
         }
     }
 
-    pub(super) fn delete_retained(&mut self, store: &mut Store, key: &str, exit: Exit) -> bool {
+    /// Deletes the retained message with this routing key, if there is one.
+    pub(super) fn delete_retained(&mut self, store: &mut Store, key: &str, exit: Exit) {
         let Some((key, Retained { message, user, .. })) = store.retained.remove_entry(key) else {
-            return false;
+            return;
         };
         let kept = self.get_mut(message);
         kept.is_retained = false;
         store.accounts.remove(user, usage(&key, kept));
         store.expiries.remove(&(kept.expires_ms, key));
-        self.release(message, exit);
-        true
+        self.release_holder(message, exit);
     }
 
     /// Removes the retained messages that have expired, as far as the entry has steps left.
     pub(super) fn expire_retained(&mut self, store: &mut Store) {
         while self.has_steps()
-            && let Some((_, key)) = store
-                .expiries
-                .first()
-                .filter(|(due_ms, _)| *due_ms <= self.base.now_ms)
-                .cloned()
+            && let Some((expires_ms, key)) = store.expiries.first()
+            && *expires_ms <= self.base.now_ms
         {
-            self.spend(1);
+            let key = key.clone();
+            self.spend_steps(1);
             self.delete_retained(store, &key, Exit::Expired);
             self.base.totals.expired += 1;
         }
     }
 
-    /// Delivers one page of retained messages to a clean session.
-    pub(super) fn look_up(
+    /// Delivers one page of retained messages to a clean session. Returns the answer that follows
+    /// them, which says where the next page begins.
+    pub(super) fn send_retained_page(
         &self,
         store: &Store,
         session: SessionId,
@@ -167,9 +177,8 @@ impl Messages {
             } else {
                 ""
             };
-            for (key, retained) in
-                store.retained_for(filter, from, if *before == 0 { u64::MAX } else { *before })
-            {
+            let before = if *before == 0 { u64::MAX } else { *before };
+            for (key, retained) in store.retained_for(filter, from, before) {
                 if bytes >= PAGE_BYTES || visited == PAGE_KEYS {
                     return mqtt::Found {
                         next: key.into(),
@@ -177,18 +186,17 @@ impl Messages {
                     };
                 }
                 visited += 1;
-                let Some(log_ref) = retained.map(|retained| self.get(retained.message).log_ref)
-                else {
+                let Some(retained) = retained else {
                     continue;
                 };
-                out.push(
-                    PagePart {
-                        index,
-                        position: found.count,
-                        filter: found.done,
-                    }
-                    .to_effect(session, log_ref),
-                );
+
+                let log_ref = self.get(retained.message).log_ref;
+                let part = PagePart {
+                    index,
+                    position: found.count,
+                    filter: found.done,
+                };
+                out.push(part.to_effect(session, log_ref));
                 found.count += 1;
                 bytes += log_ref.len as usize;
             }

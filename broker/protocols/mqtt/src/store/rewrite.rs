@@ -4,28 +4,33 @@
 //! ever. So once the entries could be mostly dead, a *sweep* begins: the leader writes each message
 //! again, and the old entries are freed.
 
-use super::messages::Kept;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
+use warren_machines::base::LogRef;
 use warren_proto::record::Exit;
 
-use super::{LogRef, Messages, Store, StoreMachine, Summary};
+use super::messages::{KeptMessage, LoggedMessage, Messages};
+use super::{Store, StoreMachine};
 use crate::wire::Rewrite;
 
 /// A sweep begins when the entries are this many times as large as the messages, so it adds a third
 /// to the writes at most.
 const AMPLIFICATION: u64 = 4;
 
-/// For that, the messages count as larger by this part of their limit, and by this many bytes at
-/// least.
-const SLACK: u64 = 1 << 10;
+/// When a sweep is considered, the messages count as larger by at least this many bytes, so that a
+/// small store is not swept all the time.
+const SLACK_BYTES_MIN: u64 = 1 << 10;
 
+/// The slack is the limit for retained messages and wills divided by this, if that is more.
+const SLACK_DIVISOR: u64 = 1 << 10;
+
+/// The progress of the current sweep, and what decides when the next one begins.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Sweep {
     /// The size of the entries that have got messages since the last sweep began.
     entry_bytes: u64,
-    /// The numbers of the messages that it has yet to move.
+    /// The numbers of the messages that the current sweep has yet to move.
     left: Range<u64>,
 }
 
@@ -33,75 +38,71 @@ impl StoreMachine {
     /// The first message from this number on that the leader has to write again, and the request
     /// for that.
     pub fn next_rewrite(&self, from: u64) -> Option<(LogRef, Rewrite)> {
-        let store = Some(&self.store).filter(|store| !store.sweep.left.is_empty())?;
-        let (
-            seq,
-            &Kept {
-                log_ref,
-                is_retained,
-                ..
-            },
-        ) = self
-            .messages
-            .from(from.max(store.sweep.left.start))
-            .next()?;
+        let remaining = &self.store.sweep.left;
+        if remaining.is_empty() {
+            return None;
+        }
+        let (seq, kept) = self.messages.iter_from(from.max(remaining.start)).next()?;
+        if seq >= remaining.end {
+            return None;
+        }
+
         let rewrite = Rewrite {
             seq,
-            index: log_ref.index,
-            offset: log_ref.offset,
-            is_retained,
+            index: kept.log_ref.index,
+            offset: kept.log_ref.offset,
+            is_retained: kept.is_retained,
         };
-        (seq < store.sweep.left.end).then_some((log_ref, rewrite))
+        Some((kept.log_ref, rewrite))
     }
 
-    /// Must be called after each entry. Begins a sweep if that is due.
+    /// Counts the entry that was just applied, which has `len` bytes, and begins a sweep if one is
+    /// due.
     pub(super) fn count_entry(&mut self, index: u64, len: usize) {
+        if self.messages.base.live_entries.is_live(index) {
+            self.store.sweep.entry_bytes += len as u64;
+        }
         let is_sweeping = self.next_rewrite(0).is_some();
-        let Self {
-            store: Store { sweep, limits, .. },
-            messages,
-            ..
-        } = self;
-        sweep.entry_bytes += if messages.base.live_entries.is_live(index) {
-            len as u64
-        } else {
-            0
-        };
-        if !is_sweeping
-            && sweep.entry_bytes
-                > AMPLIFICATION
-                    * (messages.contents().ready_bytes + SLACK.max(limits.bytes / SLACK))
-        {
-            *sweep = Sweep {
+        if is_sweeping {
+            return;
+        }
+
+        let slack = SLACK_BYTES_MIN.max(self.store.limits.bytes / SLACK_DIVISOR);
+        let message_bytes = self.messages.contents().ready_bytes + slack;
+        if self.store.sweep.entry_bytes > AMPLIFICATION * message_bytes {
+            self.store.sweep = Sweep {
                 entry_bytes: 0,
-                left: 0..messages.next_number(),
+                left: 0..self.messages.next_number(),
             };
         }
     }
 }
 
+/// Where a message is in the log: the index of its entry, and its offset there.
+fn log_position(kept: &KeptMessage) -> (u64, u32) {
+    (kept.log_ref.index, kept.log_ref.offset)
+}
+
 impl Messages {
     /// Makes the copy take the place of its original, unless that has gone meanwhile.
-    pub(super) fn rewrite(
-        &mut self,
-        store: &mut Store,
-        original: &Rewrite,
-        (log_ref, copy): (LogRef, Summary),
-    ) {
+    pub(super) fn rewrite(&mut self, store: &mut Store, original: &Rewrite, copy: LoggedMessage) {
+        let LoggedMessage { log_ref, summary } = copy;
         store.sweep.left.start = store.sweep.left.start.max(original.seq.saturating_add(1));
-        let place = |kept: &Kept| (kept.log_ref.index, kept.log_ref.offset);
-        if self.find(original.seq).map(place) == Some((original.index, original.offset)) {
+
+        let original_position = (original.index, original.offset);
+        if self.find(original.seq).map(log_position) == Some(original_position) {
             self.relocate(original.seq, log_ref);
         } else if self.base.salvage_since.is_some() && original.is_retained {
             // A salvage numbers the messages anew, and may never see the original.
-            let known = store
+            let current = store
                 .retained
-                .get(&copy.key)
-                .map(|known| self.get(known.message));
-            if known.map(place) <= Some((original.index, original.offset)) {
-                let message = self.keep(log_ref, &copy);
-                self.retain(store, 0, message, &copy);
-                self.release(message, Exit::Acknowledged);
+                .get(&summary.key)
+                .map(|retained| self.get(retained.message));
+            let is_superseded = current.is_some_and(|kept| log_position(kept) > original_position);
+            if !is_superseded {
+                let message = self.keep(log_ref, &summary);
+                self.retain(store, 0, message, &summary);
+                self.release_holder(message, Exit::Acknowledged);
             }
         }
     }

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
+use warren_cluster::GroupId;
 use warren_machines::base::Effect;
 use warren_machines::metadata::{ChangeFilters, Filters};
 use warren_model::name::{ClientId, ExchangeName, RoutingKey};
@@ -20,17 +21,19 @@ use crate::wire::{Reroute, Status, answer};
 /// that nobody gets.
 const NEEDLESS_MAX: usize = 4_096;
 
-/// While more changes than the first number wait, so does a request with more filters than the
-/// second one.
+/// While more changes than this wait for the metadata, large requests have to be repeated later.
 const CHANGES_MAX: usize = 10_000;
+
+/// A request that adds at most this many filters is accepted however many changes wait.
 const FEW_FILTERS: usize = 16;
 
+/// The subscribers of each filter, and the changes of filters that are not in force yet.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Routes {
     pub(super) exchange: ExchangeName,
-    /// The number of the last change that is in force on all nodes, and the filters of the later
-    /// ones.
+    /// The number of the last change that is in force on all nodes.
     routed: u64,
+    /// The filters of the changes after `routed`, in the order of their numbers.
     changes: VecDeque<RoutingKey>,
     /// What `routed` was after the last [`Reroute`].
     rerouted: u64,
@@ -50,22 +53,24 @@ impl Routes {
         self.routed
     }
 
+    /// Whether any change of a filter is not yet in force on all nodes.
     pub fn has_changes(&self) -> bool {
         !self.changes.is_empty()
     }
 
-    /// Whether a request that adds so many filters has to be repeated later, or all others would
-    /// wait behind it.
+    /// Whether a request that adds this number of filters has to be repeated later, because all
+    /// other requests would wait behind it.
     pub(super) fn is_busy_for(&self, filters: usize) -> bool {
         filters > FEW_FILTERS && self.changes.len() > CHANGES_MAX
     }
 
+    /// The number of the latest change, whether it is in force or not.
     fn last_change(&self) -> u64 {
         self.routed + self.changes.len() as u64
     }
 
     /// What the leader of the store with this group id has to submit next.
-    pub fn next_change(&self, group: u64) -> Option<ChangeFilters> {
+    pub fn next_change(&self, group: GroupId) -> Option<ChangeFilters> {
         let keys = self.changes.iter().take(ChangeFilters::KEYS_MAX).cloned();
         let number = self.routed + keys.len() as u64;
         let (added, removed) = keys.partition(|key| self.subscribers.contains_key(key));
@@ -82,22 +87,29 @@ impl Routes {
     /// or have unknown ones.
     pub fn repair(&self, filters: Option<&Filters>) -> Option<Reroute> {
         let number = filters.map_or(0, |filters| filters.number);
-        (number > self.last_change() || (number < self.routed && self.rerouted < self.routed)).then(
-            || {
-                let keys = filters.iter().flat_map(|filters| &filters.keys);
-                let needless = keys
-                    .filter(|key| !self.subscribers.contains_key(*key))
-                    .take(NEEDLESS_MAX);
-                Reroute {
-                    number,
-                    keys: needless.map(String::from).collect(),
-                }
-            },
-        )
+        let has_unknown_changes = number > self.last_change();
+        let has_lost_changes = number < self.routed && self.rerouted < self.routed;
+        if !has_unknown_changes && !has_lost_changes {
+            return None;
+        }
+
+        let keys = filters.iter().flat_map(|filters| &filters.keys);
+        let needless = keys
+            .filter(|key| !self.subscribers.contains_key(*key))
+            .take(NEEDLESS_MAX);
+        Some(Reroute {
+            number,
+            keys: needless.map(String::from).collect(),
+        })
     }
 
-    /// Adds or replaces a subscriber of a filter, or removes it.
-    pub(super) fn subscribe(&mut self, key: &RoutingKey, id: &ClientId, options: Option<Options>) {
+    /// Adds or replaces a subscriber of a filter, or removes it if `options` is `None`.
+    pub(super) fn set_subscriber(
+        &mut self,
+        key: &RoutingKey,
+        id: &ClientId,
+        options: Option<Options>,
+    ) {
         let subscribers = self.subscribers.entry(key.clone()).or_default();
         let was_empty = subscribers.is_empty();
         match options {
@@ -113,39 +125,40 @@ impl Routes {
         }
     }
 
-    /// Has the filters apply to this exchange.
-    pub(super) fn move_to(&mut self, exchange: &str) {
-        if *self.exchange != *exchange {
-            self.exchange = exchange.into();
-            self.subscribers
-                .keys()
-                .next()
-                .cloned()
-                .into_iter()
-                .for_each(|key| self.add_change(key));
+    /// Sets the exchange to which the filters apply.
+    pub(super) fn set_exchange(&mut self, exchange: &str) {
+        if *self.exchange == *exchange {
+            return;
+        }
+        self.exchange = exchange.into();
+        // Each change names the exchange, so one of any filter tells the metadata.
+        if let Some(key) = self.subscribers.keys().next() {
+            self.add_change(key.clone());
         }
     }
 
+    /// Records that the metadata have to learn whether this filter has subscribers.
     fn add_change(&mut self, key: RoutingKey) {
         self.changes.push_back(key.clone());
         self.pending.insert(key, self.last_change());
     }
 
-    /// Has a request answered once the changes of these filters are in force; without any, of all.
+    /// Defers the answer to a request until the changes of these filters are in force. If `keys` is
+    /// empty, the request waits for all changes.
     pub(super) fn await_keys<'a>(
         &mut self,
-        (session, seq): (SessionId, u64),
+        session: SessionId,
+        seq: u64,
         keys: impl Iterator<Item = &'a str>,
     ) {
-        let last = keys
-            .map(|key| self.pending.get(key).copied().unwrap_or(0))
-            .max()
-            .unwrap_or_else(|| self.last_change());
+        let changes = keys.map(|key| self.pending.get(key).copied().unwrap_or(0));
+        let last = changes.max().unwrap_or_else(|| self.last_change());
         if last > self.routed {
             self.waiting.insert(session, (last, seq));
         }
     }
 
+    /// Whether a request of this connection waits for a change to be in force.
     pub(super) fn is_awaited_by(&self, session: SessionId) -> bool {
         self.waiting.contains_key(&session)
     }
@@ -154,47 +167,53 @@ impl Routes {
         self.waiting.remove(&session);
     }
 
+    /// Records that the changes up to the number `upto` are in force on all nodes, and answers the
+    /// requests that have waited for them.
     pub(super) fn on_routed(&mut self, upto: u64, out: &mut Vec<Effect>) {
-        while let Some(key) = self.changes.pop_front_if(|_| self.routed < upto) {
+        while self.routed < upto
+            && let Some(key) = self.changes.pop_front()
+        {
             self.routed += 1;
             if self.pending.get(&key) == Some(&self.routed) {
                 self.pending.remove(&key);
             }
         }
         if self.changes.is_empty() {
+            // Frees the list's memory.
             self.changes = VecDeque::new();
         }
         let answered = self
             .waiting
             .extract_if(.., |_, (number, _)| *number <= self.routed);
-        out.extend(answered.map(|(session, (_, seq))| answer(session, seq, Status::Done.into())));
+        for (session, (_, seq)) in answered {
+            out.push(answer(session, seq, Status::Done.into()));
+        }
     }
 
     /// Makes a change of every filter, with numbers that the metadata have not seen.
     pub(super) fn reroute(&mut self, Reroute { number, keys }: &Reroute) {
         self.routed = self.last_change().max(*number);
         self.rerouted = self.routed;
-        let mut all = std::mem::take(&mut self.changes);
-        all.extend(
-            self.subscribers
-                .keys()
-                .cloned()
-                .chain(keys.iter().map(|key| key.as_str().into())),
-        );
+
+        let mut changed_keys = std::mem::take(&mut self.changes);
+        changed_keys.extend(self.subscribers.keys().cloned());
+        changed_keys.extend(keys.iter().map(|key| RoutingKey::from(key.as_str())));
+        for key in changed_keys {
+            self.add_change(key);
+        }
         // Even a store without filters has to tell the metadata its number.
-        all.into_iter()
-            .chain([RoutingKey::default()])
-            .for_each(|key| self.add_change(key));
+        self.add_change(RoutingKey::default());
+
         let last = self.last_change();
-        self.waiting
-            .values_mut()
-            .for_each(|(number, _)| *number = last);
+        for (awaited_change, _) in self.waiting.values_mut() {
+            *awaited_change = last;
+        }
     }
 
-    /// Rebuilds what a snapshot leaves out, but for the subscribers.
+    /// Rebuilds the index of the pending changes, which a snapshot leaves out.
     pub(super) fn finish_restore(&mut self) {
-        std::mem::take(&mut self.changes)
-            .into_iter()
-            .for_each(|key| self.add_change(key));
+        for key in std::mem::take(&mut self.changes) {
+            self.add_change(key);
+        }
     }
 }

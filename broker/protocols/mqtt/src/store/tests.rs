@@ -34,6 +34,7 @@ use warren_proto::version;
 
 use self::table::{MESSAGE, World, meta, number, option, ranges};
 use super::*;
+use crate::wire::{answer::Kind as Answer, request::Kind as Request};
 
 type Subject = StoreMachine;
 
@@ -90,7 +91,11 @@ fn check(machine: &StoreMachine) {
     );
     assert_eq!(
         BTreeSet::from_iter(holders),
-        machine.messages.from(0).map(|(number, _)| number).collect()
+        machine
+            .messages
+            .iter_from(0)
+            .map(|(number, _)| number)
+            .collect()
     );
 }
 
@@ -292,7 +297,7 @@ fn summary(machine: &StoreMachine) -> String {
     let pending_deletions = Vec::from_iter(store.pending_deletions());
     let mut owners = BTreeSet::new();
     let mut clients = Vec::new();
-    for (id, client) in store.clients("") {
+    for (id, client) in store.clients_from("") {
         assert!(client.owner.is_none_or(
             |owner| owners.insert(owner) && machine.base().sessions().any(|it| it == owner)
         ));
@@ -322,7 +327,7 @@ fn summary(machine: &StoreMachine) -> String {
             .as_ref()
             .filter(|backlog| !backlog.is_empty())
         {
-            let (waiting, _, sent) = backlog.lengths();
+            let backlog::BacklogLengths { waiting, sent, .. } = backlog.lengths();
             text += &format!(" waiting {waiting} sent {sent} dropped {}", backlog.dropped);
         }
         clients.push(text);
@@ -447,7 +452,7 @@ fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
     for machine in [&mut applied, &mut salvage] {
         machine.apply(&meta(2), &lost, &mut Vec::new());
         assert_eq!(retained(machine), [("l", 1)]);
-        let clients = machine.store.clients("");
+        let clients = machine.store.clients_from("");
         assert_eq!(
             Vec::from_iter(clients.map(|(_, client)| client.holds.len())),
             [1]

@@ -1,0 +1,509 @@
+//! The rules for the requests of `schema/mqtt.proto`, and for the beginning and the end of an MQTT
+//! session.
+//!
+//! A request is first performed, and then answered from the resulting state. So the answer can be
+//! repeated after a change of leader, without performing the request again.
+
+use warren_machines::base::Effect;
+use warren_model::name::ClientId;
+use warren_proto::record::{Exit, SessionId};
+
+use super::accounts::Account;
+use super::messages::{LoggedMessage, Messages};
+use super::{Client, Store};
+use crate::wire::{self as mqtt, Status, answer, answer::Kind as Answer, request::Kind as Request};
+
+/// What has become of a request.
+pub(super) enum RequestOutcome {
+    /// The request is confirmed, or its answer follows from the new state.
+    Accepted,
+    /// The request was not performed, and this status is its answer.
+    Failed(Status),
+    /// Nothing has changed, and the request is refused as a publish is.
+    Refused,
+}
+
+impl RequestOutcome {
+    /// The outcome of a request that only the owner of a client id may make. `change` is the result
+    /// of [`Messages::change_owned`].
+    fn accepted_if_owner(change: Option<()>) -> Self {
+        if change.is_some() {
+            Self::Accepted
+        } else {
+            Self::Refused
+        }
+    }
+}
+
+impl Store {
+    /// Whether the request would add a subscription or a hold to a persistent session, although
+    /// the account for sessions is full.
+    fn exceeds_session_account(&self, session: SessionId, request: &Request) -> bool {
+        let Some((_, client)) = self.owned_by(session) else {
+            return false;
+        };
+        let Some(backlog) = &client.backlog else {
+            return false;
+        };
+
+        let grows = match request {
+            Request::Hold(hold) => client.holds.iter().all(|known| known.queue != hold.queue),
+            Request::Subscribe(wanted) => wanted
+                .added
+                .iter()
+                .any(|filter| !backlog.has_subscription(&filter.key)),
+            _ => false,
+        };
+        grows && self.is_full(client.user, Account::Sessions)
+    }
+
+    /// Checks a Connect against the limits, and against the user who has the client id.
+    fn check_connect(
+        &self,
+        session: SessionId,
+        id: &ClientId,
+        connect: &mqtt::Connect,
+        will: Option<&LoggedMessage>,
+    ) -> Result<(), Status> {
+        let existing = self.clients.get(id);
+        let has_too_many_sessions =
+            existing.is_none() && self.clients.len() as u64 >= self.limits.sessions;
+        let becomes_persistent =
+            connect.expiry_s > 0 && existing.is_none_or(|client| client.expiry_s == 0);
+        let lacks_memory = becomes_persistent && self.is_full(connect.user, Account::Sessions);
+        let owns_other_id = self.owners.get(&session).is_some_and(|owned| owned != id);
+        if has_too_many_sessions || lacks_memory || owns_other_id {
+            return Err(Status::Full);
+        }
+
+        if let Some(will) = will
+            && !self.may_keep_will(connect.user, will.log_ref.len, existing)
+        {
+            return Err(Status::NoRoomForWill);
+        }
+
+        let is_foreign =
+            existing.is_some_and(|client| client.user != connect.user && !client.is_vacant());
+        if is_foreign && !connect.may_replace {
+            return Err(Status::Foreign);
+        }
+        Ok(())
+    }
+
+    /// The answer to a Connect that has made its sender the owner of this client.
+    fn connected_answer(&self, id: &ClientId, client: &Client) -> Answer {
+        let received = client
+            .backlog
+            .iter()
+            .flat_map(|backlog| backlog.awaiting_pubcomp());
+        Answer::Connected(mqtt::Connected {
+            is_present: client.was_present,
+            holds: client.holds.clone(),
+            unreleased: client.unreleased.iter().copied().map(u32::from).collect(),
+            subscriptions: client.subscriptions().collect(),
+            received: received.collect(),
+            forwarded: Some(self.forward_progress(id, client)),
+        })
+    }
+
+    /// The answer to a Subscribe: done if the client has all its subscriptions, or else the reason
+    /// why it has not.
+    fn subscribe_status(&self, client: &Client, wanted: &mqtt::Subscribe) -> Status {
+        let backlog = client.backlog.as_deref();
+        let is_subscribed = |filter: &mqtt::Filter| {
+            backlog.is_some_and(|backlog| backlog.has_subscription(&filter.key))
+        };
+        if wanted.added.iter().all(is_subscribed) {
+            Status::Done
+        } else if self.is_full(client.user, Account::Sessions) {
+            Status::Full
+        } else {
+            Status::Busy
+        }
+    }
+}
+
+impl Messages {
+    /// Performs the request with the sequence number `seq` of a connection. `message` is the will,
+    /// the publish or the copy that comes with the request.
+    pub(super) fn perform(
+        &mut self,
+        store: &mut Store,
+        session: SessionId,
+        seq: u64,
+        request: &Request,
+        message: Option<LoggedMessage>,
+        out: &mut Vec<Effect>,
+    ) -> RequestOutcome {
+        match request {
+            Request::Hold(_) | Request::Subscribe(_)
+                if store.exceeds_session_account(session, request) =>
+            {
+                return RequestOutcome::Failed(Status::Full);
+            }
+            Request::Subscribe(wanted) if store.routes.is_busy_for(wanted.added.len()) => {
+                return RequestOutcome::Failed(Status::Busy);
+            }
+            Request::Connect(connect) => {
+                return self.connect(store, session, connect, message, out);
+            }
+            Request::Disconnect(disconnect) => return self.disconnect(store, session, disconnect),
+            Request::Hold(hold) => {
+                self.change_owned(store, session, |_, store, client| {
+                    store.add_hold(&mut client.holds, hold);
+                });
+            }
+            Request::LetGo(queue) => {
+                self.change_owned(store, session, |_, store, client| {
+                    store.release_holds(&mut client.holds, Some(queue));
+                });
+            }
+            Request::Forward(forward) => {
+                let Some(message) = message else {
+                    return RequestOutcome::Refused;
+                };
+                return self.forward(store, session, forward, message);
+            }
+            Request::Release(packet_id) => {
+                let change = self.change_owned(store, session, |_, _, client| {
+                    client.unreleased.remove(&(*packet_id as u16));
+                });
+                return RequestOutcome::accepted_if_owner(change);
+            }
+            Request::Subscribe(wanted) => self.subscribe(store, session, seq, wanted),
+            // A salvage numbers the deliveries anew.
+            Request::Settle(_) if self.base.salvage_since.is_some() => {}
+            Request::Settle(settle) => {
+                self.change_owned(store, session, |messages, _, client| {
+                    if let Some(backlog) = &mut client.backlog {
+                        backlog.settle(session, settle, messages);
+                    }
+                });
+            }
+            // A lookup changes nothing. Its answer does the work.
+            Request::Lookup(_) => {}
+            Request::Announce(name) => {
+                if !store.has_room_for_announcement() {
+                    return RequestOutcome::Failed(Status::Busy);
+                }
+                store.announce(name, self.base.now_ms);
+            }
+            Request::CancelWill(cancel) => self.cancel_forbidden_will(store, cancel),
+            Request::Checked(checked) => store.give_up_orphans(checked),
+            Request::Routed(upto) => store.routes.on_routed(*upto, out),
+            Request::Reroute(reroute) => store.routes.reroute(reroute),
+            Request::Rewrite(original) => {
+                if let Some(copy) = message {
+                    self.rewrite(store, original, copy);
+                }
+            }
+            Request::EndSession(id) => return self.end_by_operator(store, id, out),
+            Request::DeleteRetained(key) => {
+                if !store.retained.contains_key(key.as_str()) {
+                    return RequestOutcome::Failed(Status::NotFound);
+                }
+                self.delete_retained(store, key, Exit::Deleted);
+            }
+            Request::QueuesDeleted(deleted) => {
+                for group in &deleted.numbers {
+                    store.pending_deletions.remove(group);
+                }
+            }
+            Request::Room(_) => return RequestOutcome::Refused,
+        }
+        RequestOutcome::Accepted
+    }
+
+    /// Records a client's DISCONNECT: its last Session Expiry Interval, and whether its will stays.
+    fn disconnect(
+        &mut self,
+        store: &mut Store,
+        session: SessionId,
+        disconnect: &mqtt::Disconnect,
+    ) -> RequestOutcome {
+        let change = self.change_owned(store, session, |messages, _, client| {
+            client.expiry_s = disconnect.expiry_s;
+            if !disconnect.keeps_will {
+                messages.cancel_will(client);
+            }
+        });
+        RequestOutcome::accepted_if_owner(change)
+    }
+
+    /// Changes the subscriptions of the client that a connection owns, and defers the answer until
+    /// all nodes route by the changed filters.
+    fn subscribe(
+        &mut self,
+        store: &mut Store,
+        session: SessionId,
+        seq: u64,
+        wanted: &mqtt::Subscribe,
+    ) {
+        let id = store.owners.get(&session).cloned().unwrap_or_default();
+        let change = self.change_owned(store, session, |messages, store, client| {
+            if let Some(backlog) = &mut client.backlog {
+                store.subscribe(&id, backlog, wanted, messages.next_number());
+            }
+        });
+
+        // Anybody may send an empty request, in order to wait for all pending changes.
+        if change.is_some() || *wanted == mqtt::Subscribe::default() {
+            let added_keys = wanted.added.iter().map(|filter| &filter.key);
+            let keys = added_keys.chain(&wanted.removed).map(String::as_str);
+            store.routes.await_keys(session, seq, keys);
+        }
+    }
+
+    /// Cancels a will that its user may no longer publish, unless the client has a newer one.
+    fn cancel_forbidden_will(&mut self, store: &mut Store, cancel: &mqtt::CancelWill) {
+        let id = ClientId::from(cancel.client_id.as_str());
+        let Some(mut client) = store.take_client(&id) else {
+            return;
+        };
+        if client
+            .will
+            .as_ref()
+            .is_some_and(|will| will.message == cancel.number)
+        {
+            self.cancel_will(&mut client);
+        }
+        store.put_client(id, client);
+    }
+
+    /// Ends an MQTT session at an operator's request, and ousts its owner.
+    fn end_by_operator(
+        &mut self,
+        store: &mut Store,
+        id: &str,
+        out: &mut Vec<Effect>,
+    ) -> RequestOutcome {
+        let id = ClientId::from(id);
+        let Some(client) = store.take_client(&id) else {
+            return RequestOutcome::Failed(Status::NotFound);
+        };
+        if let Some(owner) = client.owner {
+            store.oust(owner, out);
+        }
+        self.end_client(store, &id, client);
+        RequestOutcome::Accepted
+    }
+
+    /// Applies `change` to the client that a connection owns, and then serves that client's
+    /// backlog. Returns `None` if the connection owns no client.
+    pub(super) fn change_owned<T>(
+        &mut self,
+        store: &mut Store,
+        session: SessionId,
+        change: impl FnOnce(&mut Self, &mut Store, &mut Client) -> T,
+    ) -> Option<T> {
+        let id = store.owners.get(&session)?.clone();
+        let mut client = store.take_client(&id).expect("an owner has a client");
+        let result = change(self, store, &mut client);
+        self.serve_and_put_back(store, id, client);
+        Some(result)
+    }
+
+    /// Answers a request that was applied, now or earlier, from the present state. Some requests
+    /// have no answer, and a Subscribe that waits for the metadata is answered later.
+    pub(super) fn answer(
+        &self,
+        store: &Store,
+        session: SessionId,
+        seq: u64,
+        request: &Request,
+        out: &mut Vec<Effect>,
+    ) {
+        let reply = match (request, store.owned_by(session)) {
+            (Request::Connect(_), Some((id, client))) => store.connected_answer(id, client),
+            (Request::Subscribe(_), _) if store.routes.is_awaited_by(session) => return,
+            (Request::Subscribe(wanted), _) if *wanted == mqtt::Subscribe::default() => {
+                Status::Done.into()
+            }
+            (
+                Request::Hold(_) | Request::LetGo(_) | Request::Subscribe(_) | Request::Settle(_),
+                None,
+            ) => Status::Ousted.into(),
+            (Request::Subscribe(wanted), Some((_, client))) => {
+                store.subscribe_status(client, wanted).into()
+            }
+            (Request::Hold(hold), Some((_, client))) if client.holds.contains(hold) => {
+                Status::Done.into()
+            }
+            (Request::Hold(hold), _) if store.pending_deletions.contains(&hold.group) => {
+                Status::PendingDeletion.into()
+            }
+            (Request::Announce(name), _) if store.is_last_announced(name) => Status::Done.into(),
+            (Request::Connect(_) | Request::Hold(_) | Request::Announce(_), _) => {
+                Status::Busy.into()
+            }
+            (Request::Lookup(lookup), _) => {
+                Answer::Found(self.send_retained_page(store, session, lookup, out))
+            }
+            (
+                Request::LetGo(_)
+                | Request::Settle(_)
+                | Request::EndSession(_)
+                | Request::DeleteRetained(_),
+                _,
+            ) => Status::Done.into(),
+            _ => return,
+        };
+        out.push(answer(session, seq, reply));
+    }
+
+    /// Makes a connection the owner of a client id.
+    ///
+    /// The previous owner gets time to end in order: its last acknowledgements count, a DISCONNECT
+    /// that it has read cancels its will, and subscribers get its will before the new owner's
+    /// messages.
+    fn connect(
+        &mut self,
+        store: &mut Store,
+        session: SessionId,
+        connect: &mqtt::Connect,
+        will: Option<LoggedMessage>,
+        out: &mut Vec<Effect>,
+    ) -> RequestOutcome {
+        let id = ClientId::from(connect.client_id.as_str());
+        if let Some(limits) = connect.limits {
+            store.limits = limits;
+        }
+        if let Err(status) = store.check_connect(session, &id, connect, will.as_ref()) {
+            return RequestOutcome::Failed(status);
+        }
+
+        if let Some(previous_owner) = store.clients.get(&id).and_then(|client| client.owner)
+            && previous_owner != session
+        {
+            store.oust(previous_owner, out);
+            if !connect.is_forced {
+                return RequestOutcome::Failed(Status::Busy);
+            }
+            self.end_ownership(store, previous_owner);
+        }
+        // The entry's time may have passed a deadline that the limit for one entry has left over.
+        self.act_on_deadline(store, &id);
+
+        let mut existing = store.take_client(&id);
+        if connect.clean_start
+            && let Some(mut discarded) = existing.take()
+        {
+            // An owner that starts over has not ended, so its will is not sent.
+            if discarded.owner.is_some() {
+                self.cancel_will(&mut discarded);
+            }
+            self.end_client(store, &id, discarded);
+        }
+
+        if self.awaits_will(store, &id) {
+            if let Some(mut client) = existing {
+                // The client is back, so its session must not expire meanwhile.
+                client.left_ms = self.base.now_ms;
+                store.put_client(id, client);
+            }
+            return RequestOutcome::Failed(Status::Busy);
+        }
+
+        let mut client = self.resume_or_create(store, existing, connect);
+        client.owner = Some(session);
+        client.will = will.map(|will| {
+            let lease = connect.will_lease.clone().unwrap_or_default();
+            self.keep_will(will, connect.will_delay_s, lease)
+        });
+        // An owner whose number is above 0 is told when the messages of earlier owners have
+        // arrived.
+        client.last_forward = if store.forwards.contains_key(&id) {
+            1
+        } else {
+            0
+        };
+        self.serve_and_put_back(store, id, client);
+        RequestOutcome::Accepted
+    }
+
+    /// Prepares the existing MQTT session, or a new one, for a Connect that is accepted. The result
+    /// has no will, and the caller sets its owner.
+    fn resume_or_create(
+        &mut self,
+        store: &mut Store,
+        existing: Option<Client>,
+        connect: &mqtt::Connect,
+    ) -> Client {
+        let has_existed = existing.is_some();
+        let mut client = existing.unwrap_or_default();
+        self.cancel_will(&mut client);
+
+        for found in &connect.found {
+            if !client.holds.iter().any(|hold| hold.queue == found.queue) {
+                store.add_hold(&mut client.holds, found);
+            }
+        }
+        if connect.clean_start {
+            store.release_holds(&mut client.holds, None);
+        }
+
+        // A queue that was imported from RabbitMQ counts as a session.
+        client.was_present = has_existed || !client.holds.is_empty();
+        let is_persistent = client.was_present || connect.expiry_s > 0;
+        if is_persistent && client.backlog.is_none() {
+            client.backlog = Some(Box::default());
+        }
+        client.expiry_s = connect.expiry_s;
+        client.user = connect.user;
+        client.is_powerless = connect.is_powerless;
+        client.is_refused = false;
+        client
+    }
+
+    /// Takes its client id away from a connection, which starts the will's delay and the session's
+    /// expiry.
+    pub(super) fn end_ownership(&mut self, store: &mut Store, session: SessionId) {
+        let Some(id) = store.owners.get(&session).cloned() else {
+            return;
+        };
+        self.change_owned(store, session, |messages, _, client| {
+            client.owner = None;
+            client.left_ms = messages.base.now_ms;
+            if let Some(backlog) = &mut client.backlog {
+                backlog.on_owner_ended(messages);
+            }
+        });
+        self.act_on_deadline(store, &id);
+    }
+
+    /// Ends an MQTT session, sends its will or drops its expired messages, if the time for that has
+    /// come.
+    pub(super) fn act_on_deadline(&mut self, store: &mut Store, id: &ClientId) {
+        let now_ms = self.base.now_ms;
+        let has_passed = |due_ms: Option<u64>| due_ms.is_some_and(|due_ms| due_ms <= now_ms);
+        if !has_passed(store.clients.get(id).and_then(Client::due_ms)) {
+            return;
+        }
+
+        let mut client = store.take_client(id).expect("it has a deadline");
+        if has_passed(client.ends_ms()) {
+            self.end_client(store, id, client);
+            return;
+        }
+        if has_passed(client.will_due_ms()) {
+            self.send_will(store, id, &mut client);
+        }
+        self.serve_and_put_back(store, id.clone(), client);
+    }
+
+    /// Ends an MQTT session that was [taken](Store::take_client) from the store: sends its will,
+    /// and removes its holds, subscriptions and messages.
+    fn end_client(&mut self, store: &mut Store, id: &ClientId, mut client: Client) {
+        self.send_will(store, id, &mut client);
+        store.release_holds(&mut client.holds, None);
+        let Some(mut backlog) = client.backlog else {
+            return;
+        };
+
+        self.spend_steps(backlog.subscriptions().len() + backlog.lengths().waiting as usize);
+        for (key, _) in backlog.subscriptions() {
+            store.routes.set_subscriber(key, id, None);
+        }
+        backlog.remove_messages(Exit::Deleted, self, |_| true);
+    }
+}

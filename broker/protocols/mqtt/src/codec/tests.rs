@@ -185,13 +185,13 @@ fn an_announced_length_reserves_no_memory() {
 fn publishes() -> impl Strategy<Value = Publish> {
     let forwarded = vec(("[a-zé]{0,3}", "[ -~]{0,99}"), 0..4).prop_map(|pairs| {
         let mut out = Vec::new();
-        pairs.iter().for_each(|(name, value)| {
+        for (name, value) in &pairs {
             put(
                 &mut out,
                 property::USER_PROPERTY,
                 &[name.as_bytes(), value.as_bytes()],
-            )
-        });
+            );
+        }
         Bytes::from(out)
     });
     let properties = (
@@ -270,7 +270,9 @@ proptest! {
     fn mutated_cases_cause_no_panic(changes in vec((any::<Index>(), prop_oneof![0..0x2b_u8, any::<u8>()]), 1..3)) {
         for (version, _, mut bytes, _) in cases() {
             let len = bytes.len();
-            changes.iter().for_each(|(at, byte)| bytes[at.index(len)] = *byte);
+            for (at, byte) in &changes {
+                bytes[at.index(len)] = *byte;
+            }
             check_any(bytes, version);
         }
     }

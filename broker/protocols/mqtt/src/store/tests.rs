@@ -40,14 +40,14 @@ type Subject = StoreMachine;
 
 #[test]
 fn the_store_answers_as_the_script_says() {
-    ["sessions", "backlogs"]
-        .into_iter()
-        .for_each(|name| table::check_file(&format!("store/tests/{name}.txt")));
+    for name in ["sessions", "backlogs"] {
+        table::check_file(&format!("store/tests/{name}.txt"));
+    }
 }
 
 /// Compares the counts with the messages.
 fn check(machine: &StoreMachine) {
-    let places = Vec::from_iter(machine.log_refs());
+    let places = machine.log_refs().collect::<Vec<_>>();
     assert_eq!(
         machine.stats().ready_bytes,
         places.iter().map(|at| u64::from(at.len)).sum::<u64>()
@@ -56,9 +56,17 @@ fn check(machine: &StoreMachine) {
         .base()
         .dead_letters(0)
         .map(|(_, letter)| letter.log_ref);
-    let entries = BTreeSet::from_iter(places.into_iter().chain(letters).map(|at| at.index));
+    let entries = places
+        .into_iter()
+        .chain(letters)
+        .map(|at| at.index)
+        .collect::<BTreeSet<_>>();
     assert_eq!(
-        BTreeSet::from_iter(machine.live().into_iter().flatten()),
+        machine
+            .live()
+            .into_iter()
+            .flatten()
+            .collect::<BTreeSet<_>>(),
         entries
     );
     let Store {
@@ -77,7 +85,11 @@ fn check(machine: &StoreMachine) {
         .values()
         .map(|it| it.message)
         .chain(unmatched.iter().map(|it| it.message));
-    let holders = Vec::from_iter(items.map(|item| item.message).chain(wills).chain(others));
+    let holders = items
+        .map(|item| item.message)
+        .chain(wills)
+        .chain(others)
+        .collect::<Vec<_>>();
     assert_eq!(
         machine.stats().ready + machine.stats().unacked,
         holders.len() as u64
@@ -167,12 +179,11 @@ fn push_own(batch: &mut BatchWriter, words: &[&str]) {
     };
     let keys = || words[1].split(',').map(String::from);
     let listed = |name| {
-        Vec::from_iter(
-            option(words, name)
-                .iter()
-                .flat_map(|it: &String| ranges(it))
-                .flat_map(NumberRange::numbers),
-        )
+        option(words, name)
+            .iter()
+            .flat_map(|it: &String| ranges(it))
+            .flat_map(NumberRange::numbers)
+            .collect::<Vec<_>>()
     };
     let forward = |packet_id| {
         Request::Forward(mqtt::Forward {
@@ -273,7 +284,7 @@ fn describe_own(reply: &ReplyKind) -> Option<String> {
             received,
             ..
         }) => {
-            let groups = Vec::from_iter(holds.iter().map(|hold| hold.group));
+            let groups = holds.iter().map(|hold| hold.group).collect::<Vec<_>>();
             let received = if received.is_empty() {
                 String::new()
             } else {
@@ -294,7 +305,7 @@ fn describe_own(reply: &ReplyKind) -> Option<String> {
 /// Checks a store's invariants, and describes its state.
 fn summary(machine: &StoreMachine) -> String {
     let store = &machine.store;
-    let pending_deletions = Vec::from_iter(store.pending_deletions());
+    let pending_deletions = store.pending_deletions().collect::<Vec<_>>();
     let mut owners = BTreeSet::new();
     let mut clients = Vec::new();
     for (id, client) in store.clients_from("") {
@@ -332,7 +343,10 @@ fn summary(machine: &StoreMachine) -> String {
         }
         clients.push(text);
     }
-    let retained = Vec::from_iter(retained(machine).into_iter().map(|(key, _)| key));
+    let retained = retained(machine)
+        .into_iter()
+        .map(|(key, _)| key)
+        .collect::<Vec<_>>();
     assert_eq!(store.owners.len(), owners.len());
     let change = store
         .routes
@@ -365,7 +379,7 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
         "retain retained=l",
         "retain body=9000",
     ] {
-        push_own(&mut batch, &Vec::from_iter(command.split(' ')));
+        push_own(&mut batch, &command.split(' ').collect::<Vec<_>>());
     }
     let entry = batch.finish();
     machine.apply(&meta(1), &entry, &mut Vec::new());
@@ -427,7 +441,7 @@ fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
         "hold 7",
         "retain retained=l",
     ] {
-        push_own(&mut batch, &Vec::from_iter(command.split(' ')));
+        push_own(&mut batch, &command.split(' ').collect::<Vec<_>>());
     }
     let entry = batch.finish();
     let hole = 0..messages(&entry)
@@ -454,7 +468,9 @@ fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
         assert_eq!(retained(machine), [("l", 1)]);
         let clients = machine.store.clients_from("");
         assert_eq!(
-            Vec::from_iter(clients.map(|(_, client)| client.holds.len())),
+            clients
+                .map(|(_, client)| client.holds.len())
+                .collect::<Vec<_>>(),
             [1]
         );
         machine.apply(

@@ -12,11 +12,13 @@
 mod admin;
 mod dictionary;
 mod executor;
+mod failure;
 mod grpc;
 mod handshake;
 mod listener;
 mod membership;
 mod peer_link;
+mod reassembly;
 mod send_queue;
 mod snapshot;
 mod tls;
@@ -27,7 +29,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 
 use bytes::Bytes;
-pub use warren_proto::transport::BodyPosition;
+pub use warren_proto::transport::{BodyPosition, LogEntry, SnapshotEnd};
 
 pub use self::admin::{
     AdminAnswer, AdminError, AdminHandler, AdminItem, AdminRowError, AdminRows, admin_call,
@@ -39,7 +41,6 @@ pub use crate::liveness::PeerState;
 use crate::tls::Credentials;
 use crate::version::Versions;
 use crate::{GroupId, NodeId};
-pub use warren_proto::transport::{LogEntry, SnapshotEnd};
 
 /// The size limit for an envelope's payload and for a snapshot part, in bytes. It fits the largest
 /// message that a client may publish (512 MiB) plus overhead.
@@ -69,11 +70,11 @@ pub struct Identity {
     pub secret: Secret,
     /// Reads this node's clock, in milliseconds since 1970.
     pub now_ms: fn() -> u64,
-    /// Reads what this node holds of the cluster's time.
+    /// Reads this node's opinion of the cluster's agreed time, which it sends in every handshake.
     pub clock_opinion: fn() -> warren_proto::group::ClockOpinion,
 }
 
-/// The cluster secret. Never shown, never sent.
+/// The secret with which the nodes of a cluster authenticate. It is never logged or sent.
 ///
 /// An attacker who has recorded a handshake can brute-force the secret offline, so it must be long
 /// and random (32 random bytes), not a password.
@@ -86,6 +87,7 @@ impl Secret {
         Self(bytes.into())
     }
 
+    /// Returns the secret's bytes, which must not be logged or sent.
     pub(crate) fn expose(&self) -> &[u8] {
         &self.0
     }
@@ -139,43 +141,50 @@ pub struct Envelope {
     pub payload: Bytes,
 }
 
-/// Finds the ranges of an envelope's payload that other envelopes probably have too, in ascending
-/// order. A peer link sends those once. A wrong answer only costs time: payloads always arrive as
-/// they were sent.
+/// A function that finds the ranges of an envelope's payload that other envelopes probably have
+/// too, in ascending order. A peer link sends such a range only once. A wrong answer only costs
+/// time: payloads always arrive as they were sent.
 pub type SharedParts = fn(&Envelope) -> Vec<Range<usize>>;
 
 /// Receives incoming envelopes and events about peers.
 ///
 /// All methods except [`Inbox::snapshot_begin`] and [`Inbox::peer_link_writable`] are called on the
-/// transport's thread, one at a time. Only the former may block, because that thread tracks the
-/// liveness of all peers.
+/// transport's thread, one at a time. That thread tracks the liveness of all peers, so no method
+/// but `snapshot_begin` may block.
 pub trait Inbox: Send + Sync + 'static {
     /// Delivers an envelope from an authenticated peer. The inbox drops envelopes that it cannot
     /// accept.
     fn deliver(&self, from: NodeId, envelope: Envelope);
 
-    /// The peer's state changed. The first call follows the peer's first handshake. A restart is
-    /// reported as `Dead` for the old incarnation, then `peer_link_reset`, then `Up`.
+    /// Reports that a peer's state has changed. The first call follows the peer's first handshake.
+    /// A restart is reported as `Dead` for the old incarnation, then `peer_link_reset`, then `Up`.
     fn peer_changed(&self, node: NodeId, state: PeerState);
 
-    /// Envelopes to or from `node` may have been lost. Envelopes that [`Transport::send`] accepts
-    /// after this call arrive in order, or else this method is called again on both nodes. Each
-    /// node gets a call when its end of the stream closes. The receiver gets one more when the next
-    /// stream opens, because the sender may have noticed the break later.
+    /// Reports that envelopes to or from `node` may have been lost.
+    ///
+    /// Envelopes that [`Transport::send`] accepts after this call arrive in order, or else this
+    /// method is called again on both nodes. Each node gets a call when its end of the stream
+    /// closes. The receiver gets one more when the next stream opens, because the sender may have
+    /// noticed the break later.
     fn peer_link_reset(&self, node: NodeId);
 
-    /// The peer link to the given node has opened, or has room again after a send was refused as
-    /// full.
+    /// Reports that the peer link to the given node has opened, or has room again after a send was
+    /// refused as full.
     fn peer_link_writable(&self, _node: NodeId) {}
 
-    /// An authenticated peer reports that the cluster has permanently removed this node.
+    /// Reports that, according to an authenticated peer, the cluster has permanently removed this
+    /// node.
     fn forgotten(&self, _reason: String) {}
 
-    /// Another node, not necessarily a known peer, has authenticated on a peer link and sent its
-    /// view of the cluster. Called for every incoming and outgoing peer link stream.
+    /// Reports that another node, not necessarily a known peer, has authenticated on a peer link
+    /// and sent its view of the cluster. Called for every incoming and outgoing peer link stream.
     fn introduced(&self, _peer: Introduction) {}
 
-    /// A peer offers a snapshot. Called, like the sink's methods, on a thread that may block.
+    /// Returns the sink for a snapshot that a peer offers. This method and those of the sink run on
+    /// a thread that may block.
+    ///
+    /// # Errors
+    /// Fails if this node does not take the snapshot. The sender is told the reason.
     fn snapshot_begin(
         &self,
         from: NodeId,
@@ -183,20 +192,26 @@ pub trait Inbox: Send + Sync + 'static {
     ) -> Result<Box<dyn SnapshotSink>, Refused>;
 }
 
-/// Sends to other nodes. Never blocks.
+/// Sends envelopes and snapshots to other nodes. No method blocks.
 pub trait Transport: Send + Sync {
     /// Queues the envelope for the given node. While the peer link is down, the send queue's limits
     /// are much lower.
+    ///
+    /// # Errors
+    /// Returns the envelope if the send queue is full, the payload is too long, or the node is not
+    /// a peer.
     fn send(&self, to: NodeId, envelope: Envelope) -> Result<(), SendError>;
 
-    /// All peers that have authenticated since this node started, ordered by id.
+    /// Returns the state of each peer that has authenticated since this node started, ordered by
+    /// id.
     fn peers(&self) -> Vec<(NodeId, PeerState)>;
 
     /// Replaces the set of peers. Peer links to unchanged peers stay open; all others are closed.
     fn set_peers(&self, _peers: Vec<Peer>) {}
 
-    /// Replaces the set of permanently removed nodes. If such a node connects with a data directory
-    /// id up to the given one, it is told that it was removed.
+    /// Replaces the set of permanently removed nodes. Each node id maps to the highest data
+    /// directory id that the removal applies to. If such a node connects with that id or a lower
+    /// one, it is told that it was removed.
     fn set_forgotten(&self, _forgotten: BTreeMap<NodeId, u64>) {}
 
     /// Starts to send a snapshot; its outcome goes to [`OutgoingSnapshot::done`].
@@ -257,15 +272,15 @@ pub struct OutgoingSnapshot {
     pub message: Bytes,
     /// The parts in order; an error aborts the transfer.
     pub chunks: Box<dyn Iterator<Item = Result<SnapshotPart, BoxError>> + Send>,
-    /// Reads the shared bodies that the receiver asks for, on that thread. See
-    /// [`SnapshotSink::bodies`].
+    /// Reads the shared bodies that the receiver asks for with [`SnapshotSink::wanted`]. Runs on
+    /// the thread that produces the parts.
     pub bodies: ReadBodies,
     /// Receives the transfer's outcome. Called once, on any thread, and must not block. `Ok` means
     /// that the peer's sink has finished.
     pub done: Box<dyn FnOnce(Result<(), SnapshotError>) + Send>,
 }
 
-/// Reads the bodies at these positions, in their order.
+/// A function that reads the shared bodies at the given positions, and returns them in that order.
 pub type ReadBodies = Box<dyn Fn(&[BodyPosition]) -> Result<Vec<Bytes>, BoxError> + Send>;
 
 /// Receives an incoming snapshot. All methods may block.
@@ -273,22 +288,34 @@ pub type ReadBodies = Box<dyn Fn(&[BodyPosition]) -> Result<Vec<Bytes>, BoxError
 /// If a sink is dropped before `finish`, the transfer was aborted, and the sink discards its staged
 /// data.
 pub trait SnapshotSink: Send {
-    /// The next chunk of the machine's state.
+    /// Receives the next chunk of the machine's state.
+    ///
+    /// # Errors
+    /// Fails if the chunk cannot be stored, which aborts the transfer.
     fn state(&mut self, chunk: Bytes) -> Result<(), BoxError>;
 
     /// Receives the next log entries that accompany the snapshot.
+    ///
+    /// # Errors
+    /// Fails if the entries are invalid or cannot be stored, which aborts the transfer.
     fn entries(&mut self, entries: Vec<LogEntry>) -> Result<(), BoxError>;
 
-    /// After the last entries: the next shared bodies that the node lacks. Empty once it has all of
-    /// them.
+    /// Returns the positions of the next shared bodies that this node lacks, or none once it has
+    /// them all. Called after the last entries, and after each call of [`SnapshotSink::bodies`].
     fn wanted(&mut self) -> Vec<BodyPosition>;
 
-    /// Receives the bodies that were wanted last. One is empty if the sender has removed its entry
-    /// meanwhile.
+    /// Receives the bodies that the last call of [`SnapshotSink::wanted`] asked for. A body is
+    /// empty if the sender has removed its entry meanwhile.
+    ///
+    /// # Errors
+    /// Fails if the bodies are invalid or cannot be stored, which aborts the transfer.
     fn bodies(&mut self, bodies: Vec<Bytes>) -> Result<(), BoxError>;
 
-    /// All parts have arrived, and they match the totals in `end`. If this returns `Ok`, the
-    /// transfer is acknowledged to the sender.
+    /// Completes the snapshot, after all parts have arrived and matched the totals in `end`. If
+    /// this returns `Ok`, the transfer is acknowledged to the sender.
+    ///
+    /// # Errors
+    /// Fails if the snapshot cannot be installed. The sender is told the reason.
     fn finish(self: Box<Self>, end: SnapshotEnd) -> Result<(), BoxError>;
 }
 
@@ -307,13 +334,13 @@ pub enum SnapshotError {
     #[error("no such peer")]
     NoPeer,
     /// The peer could not be reached, or the stream broke. Retry later; the peer may have installed
-    /// it.
+    /// the snapshot. Holds the peer's name and the reason.
     #[error("the stream to node {0} broke: {1}")]
     Broken(String, String),
-    /// The transfer made no progress for a long time.
+    /// The transfer made no progress. Holds the peer's name and the time waited, in seconds.
     #[error("node {0} took nothing for {1} s")]
     Stalled(String, u64),
-    /// The peer refused the snapshot or failed to store it.
+    /// The peer refused the snapshot or failed to store it. Holds the peer's name and the reason.
     #[error("node {0} refused it: {1}")]
     Refused(String, String),
     /// The sender failed to read the snapshot's parts.
@@ -336,7 +363,8 @@ pub struct Options {
     pub queue_bytes_max: usize,
     /// The maximum number of envelopes in a peer link's send queue.
     pub queue_len_max: usize,
-    /// Called for each long envelope, on the thread that sends it.
+    /// Finds the parts of a payload that need to cross a peer link only once. Called for each long
+    /// envelope, on the thread that sends it.
     pub shared_parts: SharedParts,
     /// The initial reconnect delay. It doubles up to `backoff_max_ms`.
     pub backoff_min_ms: u64,
@@ -352,8 +380,8 @@ pub struct Options {
     pub snapshot_stall_ms: u64,
     /// The maximum number of concurrent admin calls.
     pub admin_calls_max: usize,
-    /// The node is stopped, and this process only answers operators. Peers that connect are told
-    /// that the node's last incarnation has ended.
+    /// Whether the node is stopped, so that this process only answers operators. Peers that
+    /// connect are then told that the node's last incarnation has ended.
     pub is_stopped: bool,
     /// The credentials for mutual TLS with peers. `None` disables TLS.
     pub tls: Option<Credentials>,
@@ -429,10 +457,10 @@ pub enum Error {
     /// The named node has the id 0, but node ids begin with 1.
     #[error("node {0:?} has the id 0")]
     NoId(String),
-    /// Two nodes share an id or a name.
+    /// The two named nodes share an id or a name.
     #[error("nodes {0:?} and {1:?} share an id or a name")]
     Duplicate(String, String),
-    /// A peer's address is not `host:port`.
+    /// A peer's address is not `host:port`. Holds the peer's name and the address.
     #[error("the address of node {0:?} is not host:port: {1:?}")]
     Address(String, String),
     /// The secret is empty.

@@ -15,22 +15,23 @@ use tonic::{Status, Streaming};
 use warren_proto::transport as wire;
 use wire::{admin_request, admin_response};
 
-use super::grpc::{Failure, MESSAGE_LEN_MAX, Shared, client, endpoint};
+use super::failure::RpcFailure;
+use super::grpc::{self, MESSAGE_LEN_MAX, STREAM_BUFFER_LEN, Shared};
 use super::handshake::{self, Caller, HandshakeError, Purpose};
-use super::listener::Meter;
+use super::listener::ConnectionState;
 use super::{PAYLOAD_LEN_MAX, Secret};
 use crate::tls::Credentials;
 
-/// The size limit for one row or call, in bytes.
+/// The size limit for one row or call, in bytes. It leaves room for the message's framing.
 const DOCUMENT_LEN_MAX: usize = MESSAGE_LEN_MAX - 1_024;
 /// How many rows are buffered until the tool reads them.
 const ROWS_MAX: usize = 64;
 /// Binary items are sent in pieces of this size, so that [`ROWS_MAX`] of them take 4 MiB.
 const PIECE_LEN: usize = 64 << 10;
-/// How long to wait until a tool closes the stream after its answer.
-const HANG_UP: Duration = Duration::from_secs(1);
-/// How long a node may take to answer the tool's handshake.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+/// How long a node waits for a tool to close the stream after its answer.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a tool waits to connect to a node and complete the handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 // Exit statuses of sysexits.h.
 const EX_UNAVAILABLE: u32 = 69;
@@ -38,20 +39,25 @@ const EX_SOFTWARE: u32 = 70;
 const EX_TEMPFAIL: u32 = 75;
 const EX_NOPERM: u32 = 77;
 
+/// The node's end of an admin call's response stream.
+type Responses = mpsc::Sender<Result<wire::AdminResponse, Status>>;
+
 /// Handles admin calls.
 pub trait AdminHandler: Send + Sync + 'static {
-    /// Takes a call and returns at once; the answer may follow from any thread.
-    /// Called on the transport's own thread.
+    /// Starts to handle `call`, a JSON document. Must return at once, because it runs on the
+    /// transport's own thread. The answer may follow from any thread.
     fn call(&self, call: String, answer: AdminAnswer);
 }
 
-/// The answer to one call. If it is dropped without `finish` or `fail`, the call ends with an
-/// error.
+/// The handle through which a node answers one call. If it is dropped without `finish` or `fail`,
+/// the call ends with an error.
 #[derive(Debug)]
 pub struct AdminAnswer {
-    rows: mpsc::Sender<admin_response::Kind>,
-    pieces: mpsc::Receiver<wire::AdminData>,
-    end: oneshot::Sender<Option<AdminError>>,
+    /// Takes the rows and the pieces of binary items for the tool.
+    items_tx: mpsc::Sender<admin_response::Kind>,
+    /// Has the pieces of the binary items that the tool sends.
+    pieces_rx: mpsc::Receiver<wire::AdminData>,
+    outcome_tx: oneshot::Sender<Result<(), AdminError>>,
 }
 
 /// Why a call failed.
@@ -62,12 +68,13 @@ pub struct AdminError {
     pub status: u32,
     /// The error message for the operator.
     pub text: String,
-    /// The node has not refused: it went away before its answer ended.
+    /// Whether the stream broke before the answer ended. If so, the node has not refused the call,
+    /// and may have executed it.
     pub is_broken: bool,
 }
 
 impl AdminError {
-    /// A refusal.
+    /// Creates the error for a call that was refused, with the tool's exit status and message.
     pub fn new(status: impl Into<u32>, text: impl Into<String>) -> Self {
         Self {
             status: status.into(),
@@ -76,6 +83,7 @@ impl AdminError {
         }
     }
 
+    /// Creates the error for an answer whose stream broke.
     fn broken(cause: &str) -> Self {
         Self {
             is_broken: true,
@@ -97,43 +105,53 @@ pub enum AdminRowError {
 
 impl AdminAnswer {
     /// Sends a row, a JSON document. Waits while the tool reads slowly.
+    ///
+    /// # Errors
+    /// Fails if the row is too long or the tool has disconnected.
     pub async fn row(&self, row: String) -> Result<(), AdminRowError> {
         if row.len() > DOCUMENT_LEN_MAX {
             return Err(AdminRowError::TooLong);
         }
-        let row = admin_response::Kind::Row(row);
-        self.rows.send(row).await.map_err(|_| AdminRowError::Gone)
+        self.send_item(admin_response::Kind::Row(row)).await
     }
 
-    /// The blocking variant of [`Self::row`]. Must not be called from async code.
+    /// Sends a row, a JSON document, and blocks the thread while the tool reads slowly.
+    ///
+    /// # Errors
+    /// Fails if the row is too long or the tool has disconnected.
+    ///
+    /// # Panics
+    /// Panics if it is called from async code.
     pub fn blocking_row(&self, row: String) -> Result<(), AdminRowError> {
         if row.len() > DOCUMENT_LEN_MAX {
             return Err(AdminRowError::TooLong);
         }
-        let row = admin_response::Kind::Row(row);
-        self.rows
-            .blocking_send(row)
-            .map_err(|_| AdminRowError::Gone)
+        let outcome = self.items_tx.blocking_send(admin_response::Kind::Row(row));
+        outcome.map_err(|_| AdminRowError::Gone)
     }
 
     /// Sends a binary item. Waits while the tool reads slowly.
+    ///
+    /// # Errors
+    /// Fails if the tool has disconnected.
     pub async fn send_data(&self, data: Bytes) -> Result<(), AdminRowError> {
-        for piece in pieces(data) {
-            let piece = admin_response::Kind::Data(piece);
-            self.rows
-                .send(piece)
-                .await
-                .map_err(|_| AdminRowError::Gone)?;
+        for piece in split_into_pieces(data) {
+            self.send_item(admin_response::Kind::Data(piece)).await?;
         }
         Ok(())
     }
 
-    /// Receives the tool's next binary item; `None` if the tool has disconnected, or the item is
-    /// too long.
+    async fn send_item(&self, item: admin_response::Kind) -> Result<(), AdminRowError> {
+        let outcome = self.items_tx.send(item).await;
+        outcome.map_err(|_| AdminRowError::Gone)
+    }
+
+    /// Receives the tool's next binary item. Returns `None` if the tool has disconnected, or the
+    /// item is too long.
     pub async fn receive_data(&mut self) -> Option<Bytes> {
         let mut data = Vec::new();
         while data.len() <= PAYLOAD_LEN_MAX {
-            let piece = self.pieces.recv().await?;
+            let piece = self.pieces_rx.recv().await?;
             data.extend_from_slice(&piece.bytes);
             if piece.is_last {
                 return Some(data.into());
@@ -145,133 +163,156 @@ impl AdminAnswer {
     /// Completes the answer after the last row. Never blocks.
     pub fn finish(self) {
         // Fails only if the tool has disconnected.
-        let _gone = self.end.send(None);
+        let _ = self.outcome_tx.send(Ok(()));
     }
 
     /// Ends the call with an error. `status` is an exit status from sysexits.h. Never blocks.
     pub fn fail(self, status: u32, text: impl Into<String>) {
-        let _gone = self.end.send(Some(AdminError::new(status, text)));
+        // Fails only if the tool has disconnected.
+        let _ = self.outcome_tx.send(Err(AdminError::new(status, text)));
     }
 }
 
-fn pieces(data: Bytes) -> impl Iterator<Item = wire::AdminData> {
-    let count = data.len().div_ceil(PIECE_LEN).max(1);
-    (1..=count).map(move |number| wire::AdminData {
-        bytes: data.slice((number - 1) * PIECE_LEN..data.len().min(number * PIECE_LEN)),
-        is_last: number == count,
+/// Splits a binary item into pieces of at most [`PIECE_LEN`] bytes. An empty item has one piece.
+fn split_into_pieces(data: Bytes) -> impl Iterator<Item = wire::AdminData> {
+    let piece_count = data.len().div_ceil(PIECE_LEN).max(1);
+    (0..piece_count).map(move |index| {
+        let start = index * PIECE_LEN;
+        let end = data.len().min(start + PIECE_LEN);
+        wire::AdminData {
+            bytes: data.slice(start..end),
+            is_last: index + 1 == piece_count,
+        }
     })
 }
 
 /// Serves an admin call: authenticates the tool, then passes the call to the handler.
 pub(super) async fn serve(
     shared: Arc<Shared>,
-    meter: Arc<Meter>,
+    connection: Arc<ConnectionState>,
     mut requests: Streaming<wire::AdminRequest>,
-    responses: mpsc::Sender<Result<wire::AdminResponse, Status>>,
+    responses: Responses,
 ) {
-    if handshake::accept(&shared, Purpose::Admin, &meter, &mut requests, &responses)
-        .await
-        .is_none()
-    {
+    let purpose = Purpose::Admin;
+    let caller = handshake::accept(&shared, purpose, &connection, &mut requests, &responses).await;
+    if caller.is_none() {
         return;
     }
-    let limit = Duration::from_millis(shared.options.handshake_ms);
-    let call = match tokio::time::timeout(limit, requests.message()).await {
-        Ok(Ok(Some(wire::AdminRequest {
-            kind: Some(admin_request::Kind::Call(call)),
-        }))) => call,
-        _ => {
-            let _gone = responses
-                .send(Err(Status::invalid_argument("no call came")))
-                .await;
-            return;
-        }
+    let Some(call) = receive_call(&shared, &mut requests).await else {
+        let status = Status::invalid_argument("no call came");
+        let _ = responses.send(Err(status)).await;
+        return;
     };
+
     // Hold the permit until the tool has received the whole answer, because a stopping node waits
     // for these permits to let admin calls finish.
-    let permit = Arc::clone(&shared.admin_calls).try_acquire_owned();
-    let error = match &permit {
-        Ok(_) => {
-            let (pieces_tx, pieces) = mpsc::channel(1);
-            tokio::select! {
-                error = answer(&shared, call, pieces, &responses) => error,
-                never = pass_pieces(&mut requests, pieces_tx) => match never {},
-            }
-        }
-        Err(_) => Some(AdminError::new(
-            EX_TEMPFAIL,
-            "too many operator's calls are under way",
-        )),
+    let Ok(_permit) = Arc::clone(&shared.admin_call_permits).try_acquire_owned() else {
+        let error = AdminError::new(EX_TEMPFAIL, "too many operator's calls are under way");
+        let _ = responses.send(Ok(final_response(Err(error)))).await;
+        return;
     };
-    let last = match error {
-        Some(AdminError { status, text, .. }) => {
-            admin_response::Kind::Error(wire::AdminError { status, text })
-        }
-        None => admin_response::Kind::Done(true),
+
+    let (pieces_tx, pieces_rx) = mpsc::channel(1);
+    let outcome = tokio::select! {
+        outcome = run_handler(&shared, call, pieces_rx, &responses) => outcome,
+        never = forward_pieces(&mut requests, pieces_tx) => match never {},
     };
-    if responses
-        .send(Ok(wire::AdminResponse { kind: Some(last) }))
-        .await
-        .is_ok()
-        && permit.is_ok()
-    {
-        // The tool closes the stream once it has read the whole answer.
-        let _late = tokio::time::timeout(HANG_UP, responses.closed()).await;
+    if responses.send(Ok(final_response(outcome))).await.is_err() {
+        return;
+    }
+    // The tool closes the stream once it has read the whole answer.
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, responses.closed()).await;
+}
+
+/// Reads the call that follows the handshake. Returns `None` if it does not come in time, or
+/// something else comes.
+async fn receive_call(
+    shared: &Shared,
+    requests: &mut Streaming<wire::AdminRequest>,
+) -> Option<String> {
+    let outcome = tokio::time::timeout(shared.handshake_timeout(), requests.message()).await;
+    let Ok(Ok(Some(request))) = outcome else {
+        return None;
+    };
+    match request.kind {
+        Some(admin_request::Kind::Call(call)) => Some(call),
+        _ => None,
     }
 }
 
-/// Passes on the pieces that follow the call, until either side has no use for more.
-async fn pass_pieces(
+/// Builds the response that ends an answer.
+fn final_response(outcome: Result<(), AdminError>) -> wire::AdminResponse {
+    let kind = match outcome {
+        Ok(()) => admin_response::Kind::Done(true),
+        Err(AdminError { status, text, .. }) => {
+            admin_response::Kind::Error(wire::AdminError { status, text })
+        }
+    };
+    wire::AdminResponse { kind: Some(kind) }
+}
+
+/// Forwards the pieces of binary items from the tool to the handler, until the tool sends no more
+/// or the handler takes no more. Never returns, so that only the answer ends the call.
+async fn forward_pieces(
     requests: &mut Streaming<wire::AdminRequest>,
     pieces_tx: mpsc::Sender<wire::AdminData>,
 ) -> Infallible {
-    while let Ok(Some(request)) = requests.message().await
-        && let Some(admin_request::Kind::Data(piece)) = request.kind
-        && pieces_tx.send(piece).await.is_ok()
-    {}
+    while let Ok(Some(request)) = requests.message().await {
+        let Some(admin_request::Kind::Data(piece)) = request.kind else {
+            break;
+        };
+        if pieces_tx.send(piece).await.is_err() {
+            break;
+        }
+    }
+
+    // Closing the channel tells the handler that no more pieces come.
     drop(pieces_tx);
     std::future::pending().await
 }
 
-async fn answer(
+/// Passes the call to the handler, forwards its rows and binary items to the tool, and returns the
+/// handler's outcome. Returns `Ok` early if the tool disconnects.
+async fn run_handler(
     shared: &Shared,
     call: String,
-    pieces: mpsc::Receiver<wire::AdminData>,
-    responses: &mpsc::Sender<Result<wire::AdminResponse, Status>>,
-) -> Option<AdminError> {
-    let (rows_tx, mut rows_rx) = mpsc::channel(ROWS_MAX);
-    let (end_tx, end_rx) = oneshot::channel();
-    shared.admin().call(
-        call,
-        AdminAnswer {
-            rows: rows_tx,
-            pieces,
-            end: end_tx,
-        },
-    );
+    pieces_rx: mpsc::Receiver<wire::AdminData>,
+    responses: &Responses,
+) -> Result<(), AdminError> {
+    let (items_tx, mut items_rx) = mpsc::channel(ROWS_MAX);
+    let (outcome_tx, outcome_rx) = oneshot::channel();
+    let answer = AdminAnswer {
+        items_tx,
+        pieces_rx,
+        outcome_tx,
+    };
+    shared.admin_handler().call(call, answer);
+
     loop {
-        let row = tokio::select! {
-            row = rows_rx.recv() => row,
-            () = responses.closed() => return None,
+        let item = tokio::select! {
+            item = items_rx.recv() => item,
+            () = responses.closed() => return Ok(()),
         };
-        let Some(row) = row else { break };
-        let row = wire::AdminResponse { kind: Some(row) };
-        if responses.send(Ok(row)).await.is_err() {
-            return None;
+        let Some(item) = item else { break };
+        let response = wire::AdminResponse { kind: Some(item) };
+        if responses.send(Ok(response)).await.is_err() {
+            return Ok(());
         }
     }
-    match end_rx.await {
-        Ok(end) => end,
-        Err(_) => Some(AdminError::new(EX_SOFTWARE, "the node gave up on the call")),
+
+    match outcome_rx.await {
+        Ok(outcome) => outcome,
+        Err(_) => Err(AdminError::new(EX_SOFTWARE, "the node gave up on the call")),
     }
 }
 
-/// The stream of rows that answers a call.
+/// The tool's end of a call, from which it reads the answer's rows and binary items.
 #[derive(Debug)]
 pub struct AdminRows {
     responses: Streaming<wire::AdminResponse>,
     requests: mpsc::Sender<wire::AdminRequest>,
-    ended: bool,
+    /// Whether the answer is complete or has failed.
+    has_ended: bool,
 }
 
 /// A part of an answer.
@@ -286,9 +327,9 @@ pub enum AdminItem {
 impl AdminRows {
     /// Sends a binary item after the call. If the node does not take it, the answer says why.
     pub async fn send_data(&mut self, data: Bytes) {
-        for piece in pieces(data) {
+        for piece in split_into_pieces(data) {
             let kind = Some(admin_request::Kind::Data(piece));
-            let _gone = self.requests.send(wire::AdminRequest { kind }).await;
+            let _ = self.requests.send(wire::AdminRequest { kind }).await;
         }
     }
 
@@ -304,44 +345,49 @@ impl AdminRows {
         }
     }
 
-    /// Like [`AdminRows::next`], with the binary items.
+    /// Returns the next row or binary item, or `None` once the answer is complete. Nothing follows
+    /// an error.
     pub async fn next_item(&mut self) -> Option<Result<AdminItem, AdminError>> {
-        if self.ended {
+        if self.has_ended {
             return None;
         }
-        let mut data = Vec::new();
-        let mut response = self.responses.message().await;
-        while let Ok(Some(wire::AdminResponse {
-            kind: Some(admin_response::Kind::Data(piece)),
-        })) = &response
-            && data.len() <= PAYLOAD_LEN_MAX
-        {
-            data.extend_from_slice(&piece.bytes);
-            if piece.is_last {
-                return Some(Ok(AdminItem::Data(data.into())));
-            }
-            response = self.responses.message().await;
+        let outcome = self.read_item().await;
+        if !matches!(outcome, Ok(Some(_))) {
+            self.has_ended = true;
         }
-        let error = match response {
-            Ok(Some(wire::AdminResponse {
-                kind: Some(admin_response::Kind::Row(row)),
-            })) => {
-                return Some(Ok(AdminItem::Row(row)));
+        outcome.transpose()
+    }
+
+    /// Reads responses until they make a row or a whole binary item. Returns `Ok(None)` if the
+    /// answer is complete.
+    async fn read_item(&mut self) -> Result<Option<AdminItem>, AdminError> {
+        let mut data = Vec::new();
+        loop {
+            let response = match self.responses.message().await {
+                Ok(response) => response,
+                Err(status) => return Err(AdminError::broken(status.message())),
+            };
+            match response.and_then(|response| response.kind) {
+                Some(admin_response::Kind::Data(piece)) if data.len() <= PAYLOAD_LEN_MAX => {
+                    data.extend_from_slice(&piece.bytes);
+                    if piece.is_last {
+                        return Ok(Some(AdminItem::Data(data.into())));
+                    }
+                }
+                Some(admin_response::Kind::Row(row)) => return Ok(Some(AdminItem::Row(row))),
+                Some(admin_response::Kind::Done(_)) => return Ok(None),
+                Some(admin_response::Kind::Error(error)) => {
+                    return Err(AdminError::new(error.status, error.text));
+                }
+                _ => return Err(AdminError::broken("it ended early")),
             }
-            Ok(Some(wire::AdminResponse {
-                kind: Some(admin_response::Kind::Done(_)),
-            })) => None,
-            Ok(Some(wire::AdminResponse {
-                kind: Some(admin_response::Kind::Error(error)),
-            })) => Some(AdminError::new(error.status, error.text)),
-            Ok(_) => Some(AdminError::broken("it ended early")),
-            Err(status) => Some(AdminError::broken(status.message())),
-        };
-        self.ended = true;
-        error.map(Err)
+        }
     }
 
     /// Reads the whole answer and returns its rows.
+    ///
+    /// # Errors
+    /// Fails if the node ends the call with an error, or the stream breaks.
     pub async fn collect(mut self) -> Result<Vec<String>, AdminError> {
         let mut rows = Vec::new();
         while let Some(row) = self.next().await {
@@ -353,6 +399,10 @@ impl AdminRows {
 
 /// Calls a node as an operator's tool. `address` is the `host:port` that the node's peers connect
 /// to. `tls` is required if the cluster's peer links use TLS.
+///
+/// # Errors
+/// Fails if the call is too long, the node cannot be reached in time, or one end refuses the other
+/// in the handshake. An error of the call itself comes with the rows.
 pub async fn admin_call(
     address: &str,
     cluster: &str,
@@ -363,52 +413,61 @@ pub async fn admin_call(
     if call.len() > DOCUMENT_LEN_MAX {
         return Err(AdminError::new(EX_SOFTWARE, "the call is too long"));
     }
-    let opening = async {
-        let endpoint = endpoint(address).map_err(Failure::from)?;
-        let channel = match tls {
-            None => endpoint.connect().await,
-            Some(tls) => super::tls::connect(&endpoint, tls).await,
-        };
-        let mut client = client(channel.map_err(Failure::from)?);
-        let caller = Caller::tool(cluster, secret);
-        let (requests_tx, requests_rx) = mpsc::channel(2);
-        let _room = requests_tx
-            .send(handshake::first_message::<wire::AdminRequest>(&caller))
-            .await;
-        let mut responses = client
-            .admin(ReceiverStream::new(requests_rx))
-            .await?
-            .into_inner();
-        handshake::call(caller, &requests_tx, &mut responses, |_| Ok(())).await?;
-        let call = wire::AdminRequest {
-            kind: Some(admin_request::Kind::Call(call)),
-        };
-        let _gone = requests_tx.send(call).await;
-        Ok::<_, HandshakeError>(AdminRows {
-            responses,
-            requests: requests_tx,
-            ended: false,
-        })
-    };
-    match tokio::time::timeout(HANDSHAKE, opening).await {
+
+    let caller = Caller::for_tool(cluster, secret);
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, send_call(address, caller, tls, call)).await {
         Ok(Ok(rows)) => Ok(rows),
-        Ok(Err(HandshakeError::Refused(refusal))) => {
-            Err(AdminError::new(EX_NOPERM, refusal.to_string()))
-        }
-        Ok(Err(HandshakeError::Forgotten(reason))) => Err(AdminError::new(EX_NOPERM, reason)),
-        Ok(Err(HandshakeError::Stopped(_))) => {
-            Err(AdminError::new(EX_UNAVAILABLE, "the node is stopped"))
-        }
-        Ok(Err(HandshakeError::Failed(failure))) if failure.is_refusal() => {
-            Err(AdminError::new(EX_NOPERM, failure.text))
-        }
-        Ok(Err(HandshakeError::Failed(failure))) => Err(AdminError::new(
-            EX_UNAVAILABLE,
-            format!("cannot reach a node at {address}: {}", failure.text),
-        )),
+        Ok(Err(error)) => Err(explain_handshake_error(address, error)),
         Err(_elapsed) => Err(AdminError::new(
             EX_UNAVAILABLE,
             format!("the node at {address} does not answer"),
         )),
+    }
+}
+
+/// Connects to the node, performs the handshake and sends the call.
+async fn send_call(
+    address: &str,
+    caller: Caller,
+    tls: Option<Credentials>,
+    call: String,
+) -> Result<AdminRows, HandshakeError> {
+    let endpoint = grpc::endpoint(address).map_err(RpcFailure::from)?;
+    let channel = match tls {
+        None => endpoint.connect().await,
+        Some(tls) => super::tls::connect(&endpoint, tls).await,
+    };
+    let mut client = grpc::client(channel.map_err(RpcFailure::from)?);
+
+    let (requests_tx, requests_rx) = mpsc::channel::<wire::AdminRequest>(STREAM_BUFFER_LEN);
+    // Cannot fail or wait, because the channel is new.
+    let _ = requests_tx.send(handshake::first_message(&caller)).await;
+    let requests = ReceiverStream::new(requests_rx);
+    let mut responses = client.admin(requests).await?.into_inner();
+    handshake::call(caller, &requests_tx, &mut responses, |_callee| Ok(())).await?;
+
+    // If the stream has broken, reading the answer reports that.
+    let kind = Some(admin_request::Kind::Call(call));
+    let _ = requests_tx.send(wire::AdminRequest { kind }).await;
+    Ok(AdminRows {
+        responses,
+        requests: requests_tx,
+        has_ended: false,
+    })
+}
+
+/// Turns a failed handshake with the node at `address` into an exit status and a message.
+fn explain_handshake_error(address: &str, error: HandshakeError) -> AdminError {
+    match error {
+        HandshakeError::Refused(refusal) => AdminError::new(EX_NOPERM, refusal.to_string()),
+        HandshakeError::Forgotten(reason) => AdminError::new(EX_NOPERM, reason),
+        HandshakeError::Stopped { .. } => AdminError::new(EX_UNAVAILABLE, "the node is stopped"),
+        HandshakeError::Failed(failure) if failure.is_refusal() => {
+            AdminError::new(EX_NOPERM, failure.text)
+        }
+        HandshakeError::Failed(failure) => AdminError::new(
+            EX_UNAVAILABLE,
+            format!("cannot reach a node at {address}: {}", failure.text),
+        ),
     }
 }

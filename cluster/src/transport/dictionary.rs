@@ -23,76 +23,109 @@ pub(super) const SHARED_LEN_MIN: usize = 4 << 10;
 /// protocol.
 pub(super) const BYTES_MAX: usize = 8 << 20;
 
+/// What a peer did wrong when its batch cannot be expanded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ExpandError {
+    #[error("it referred to an unknown fragment")]
+    UnknownKey,
+    #[error("it sent two fragments with one key")]
+    DuplicateKey,
+    #[error("its shared fragments exceed the size of a batch")]
+    BatchTooLong,
+}
+
+/// One end's copy of the shared fragments that a stream has carried lately.
+///
+/// On the wire, a reference is a shared fragment that has a key and an empty payload.
 #[derive(Default, PartialEq)]
 pub(super) struct Dictionary {
+    /// The fragments by their key, which the sender computes as a hash of their bytes.
     fragments: BTreeMap<u64, Bytes>,
     /// The keys of `fragments`, oldest first.
-    order: VecDeque<u64>,
-    /// A fragment counts as at least [`SHARED_LEN_MIN`] bytes, which bounds their number.
+    eviction_order: VecDeque<u64>,
+    /// The sum of [`charged_bytes`] over all fragments.
     bytes: usize,
 }
 
 impl Dictionary {
-    /// The sender's step: replaces the shared fragments that the receiver has with references.
+    /// Replaces the shared fragments that the receiver already has with references, and remembers
+    /// the new ones. The sender calls this for each batch.
     pub(super) fn compress(&mut self, batch: &mut [wire::Envelope]) {
         self.compress_with(batch, |bytes| FxBuildHasher.hash_one(bytes));
     }
 
-    fn compress_with(&mut self, batch: &mut [wire::Envelope], key: impl Fn(&[u8]) -> u64) {
-        for piece in self.begin(batch) {
-            piece.key = key(&piece.payload);
-            match self.fragments.get(&piece.key) {
-                Some(known) if *known == piece.payload => piece.payload = Bytes::new(),
-                Some(_) => piece.is_shared = false,
-                None => self.insert(piece),
+    /// Compresses a batch with the given hash function, so that tests can provoke collisions.
+    fn compress_with(&mut self, batch: &mut [wire::Envelope], hash: impl Fn(&[u8]) -> u64) {
+        self.clear_on_heartbeat(batch);
+
+        for fragment in batch.iter_mut().filter(|fragment| fragment.is_shared) {
+            fragment.key = hash(&fragment.payload);
+            match self.fragments.get(&fragment.key) {
+                Some(known) if *known == fragment.payload => fragment.payload = Bytes::new(),
+                // The key is taken by other bytes, so this fragment bypasses the dictionary.
+                Some(_) => fragment.is_shared = false,
+                None => self.insert(fragment),
             }
         }
     }
 
-    /// The receiver's step: replaces the references with their fragments. An error says what the
-    /// peer did wrong.
-    pub(super) fn expand(&mut self, batch: &mut [wire::Envelope]) -> Result<(), &'static str> {
-        let mut room = BATCH_LEN;
-        for piece in self.begin(batch) {
-            match (self.fragments.get(&piece.key), piece.payload.is_empty()) {
-                (Some(known), true) => piece.payload = known.clone(),
-                (None, false) => self.insert(piece),
-                (None, true) => return Err("it referred to an unknown fragment"),
-                (Some(_), false) => return Err("it sent two fragments with one key"),
+    /// Replaces the references with their fragments, and remembers the new shared fragments. The
+    /// receiver calls this for each batch.
+    pub(super) fn expand(&mut self, batch: &mut [wire::Envelope]) -> Result<(), ExpandError> {
+        self.clear_on_heartbeat(batch);
+
+        let mut expanded_len = 0;
+        for fragment in batch.iter_mut().filter(|fragment| fragment.is_shared) {
+            let is_reference = fragment.payload.is_empty();
+            match self.fragments.get(&fragment.key) {
+                Some(known) if is_reference => fragment.payload = known.clone(),
+                Some(_) => return Err(ExpandError::DuplicateKey),
+                None if is_reference => return Err(ExpandError::UnknownKey),
+                None => self.insert(fragment),
             }
-            room = room
-                .checked_sub(piece.payload.len())
-                .ok_or("its shared fragments exceed the size of a batch")?;
+
+            // Without this limit, a short batch of references could expand to gigabytes.
+            expanded_len += fragment.payload.len();
+            if expanded_len > BATCH_LEN {
+                return Err(ExpandError::BatchTooLong);
+            }
         }
         Ok(())
     }
 
-    /// Returns the batch's shared fragments. If the batch is a heartbeat, clears the dictionary.
-    fn begin<'a>(
-        &mut self,
-        batch: &'a mut [wire::Envelope],
-    ) -> impl Iterator<Item = &'a mut wire::Envelope> + use<'a> {
+    /// Clears the dictionary if the batch is empty, which makes it a heartbeat.
+    fn clear_on_heartbeat(&mut self, batch: &[wire::Envelope]) {
         if batch.is_empty() {
             *self = Self::default();
         }
-        batch.iter_mut().filter(|piece| piece.is_shared)
     }
 
-    fn insert(&mut self, piece: &wire::Envelope) {
-        self.bytes += piece.payload.len().max(SHARED_LEN_MIN);
-        while self.bytes > BYTES_MAX
-            && let Some(oldest) = self
-                .order
-                .pop_front()
-                .and_then(|key| self.fragments.remove(&key))
-        {
-            self.bytes -= oldest.len().max(SHARED_LEN_MIN);
+    /// Adds a fragment with a new key, after evicting the oldest ones to make room for it.
+    fn insert(&mut self, fragment: &wire::Envelope) {
+        self.bytes += charged_bytes(&fragment.payload);
+        while self.bytes > BYTES_MAX {
+            let Some(oldest_key) = self.eviction_order.pop_front() else {
+                break;
+            };
+            let evicted = self
+                .fragments
+                .remove(&oldest_key)
+                .expect("each key in the eviction order has a fragment");
+            self.bytes -= charged_bytes(&evicted);
         }
+
         // A slice would keep its whole buffer allocated.
-        self.fragments
-            .insert(piece.key, Bytes::copy_from_slice(&piece.payload));
-        self.order.push_back(piece.key);
+        let copy = Bytes::copy_from_slice(&fragment.payload);
+        let replaced = self.fragments.insert(fragment.key, copy);
+        assert!(replaced.is_none(), "only unknown keys are inserted");
+        self.eviction_order.push_back(fragment.key);
     }
+}
+
+/// The bytes that a fragment counts towards [`BYTES_MAX`]. The minimum bounds the number of
+/// fragments.
+fn charged_bytes(fragment: &[u8]) -> usize {
+    fragment.len().max(SHARED_LEN_MIN)
 }
 
 #[cfg(test)]
@@ -140,9 +173,9 @@ mod tests {
         assert_eq!(expand([BATCH_LEN / 2, 0]), Ok(()));
         assert_eq!(
             expand([BATCH_LEN / 2 + 1, 0]),
-            Err("its shared fragments exceed the size of a batch")
+            Err(ExpandError::BatchTooLong)
         );
-        assert_eq!(expand([0, 1]), Err("it referred to an unknown fragment"));
-        assert_eq!(expand([1, 1]), Err("it sent two fragments with one key"));
+        assert_eq!(expand([0, 1]), Err(ExpandError::UnknownKey));
+        assert_eq!(expand([1, 1]), Err(ExpandError::DuplicateKey));
     }
 }

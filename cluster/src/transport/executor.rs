@@ -1,113 +1,138 @@
 //! Runs the tasks of an outgoing stream [inline](crate::inline), so that a sender's own thread
 //! writes to the socket.
 //!
-//! Each is also a task of a runtime with threads of its own, which poll it whenever the thread that
-//! wakes it takes no job. So under load, the outgoing streams are encoded and encrypted beside the
-//! incoming ones.
+//! Each such task is also spawned on a runtime with threads of its own. The runtime polls the task
+//! whenever the thread that wakes it cannot run it inline. So under load, the outgoing streams are
+//! encoded and encrypted in parallel with the incoming ones.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::grpc::locked;
 use crate::inline::{self, Job, Thread};
 
+/// An executor for hyper whose tasks run on the thread that wakes them, if possible.
 #[derive(Clone)]
-pub(super) struct InlineExecutor(pub(super) Handle);
+pub(super) struct InlineExecutor {
+    /// Runs the tasks when they cannot run inline.
+    runtime: Handle,
+}
+
+impl InlineExecutor {
+    pub(super) fn new(runtime: Handle) -> Self {
+        Self { runtime }
+    }
+}
 
 impl hyper::rt::Executor<BoxFuture<'static, ()>> for InlineExecutor {
     fn execute(&self, future: BoxFuture<'static, ()>) {
-        let future = Mutex::new(Some(future));
-        let runtime = self.0.clone();
-        let owner = Owner(Arc::new(Task {
-            future,
-            runtime,
-            is_due: AtomicBool::new(true),
-            owner: AtomicWaker::new(),
-        }));
-        self.0.spawn(poll_fn(move |context| owner.poll(context)));
+        let task = Arc::new(InlineTask {
+            future: Mutex::new(Some(future)),
+            runtime: self.runtime.clone(),
+            is_woken: AtomicBool::new(true),
+            runtime_waker: AtomicWaker::new(),
+        });
+        let runtime_task = RuntimeTask { task };
+        self.runtime
+            .spawn(poll_fn(move |context| runtime_task.poll(context)));
     }
 }
 
-struct Task {
-    /// `None` once it has ended.
+/// A future that any thread may poll: inline as a [`Job`], or through its [`RuntimeTask`].
+struct InlineTask {
+    /// `None` once the future has ended.
     future: Mutex<Option<BoxFuture<'static, ()>>>,
-    /// Has its timers and its socket.
+    /// The runtime that drives the future's timers and socket.
     runtime: Handle,
-    /// Whether it was woken since its last poll began.
-    is_due: AtomicBool,
-    owner: AtomicWaker,
+    /// Whether the task was woken since its last poll began.
+    is_woken: AtomicBool,
+    /// Wakes the [`RuntimeTask`], so that a thread of the runtime polls the future.
+    runtime_waker: AtomicWaker,
 }
 
-impl Task {
-    /// Polls the future if that is due. Returns whether it has ended.
-    fn poll(self: &Arc<Self>, future: &mut Option<BoxFuture<'static, ()>>) -> bool {
-        if let Some(running) = future
-            .as_mut()
-            .filter(|_| self.is_due.swap(false, Ordering::SeqCst))
-        {
-            let _context = self.runtime.enter();
-            let waker = Waker::from(self.clone());
-            // As in the runtime, a panic ends only its task.
-            let polled = catch_unwind(AssertUnwindSafe(|| {
-                running.as_mut().poll(&mut Context::from_waker(&waker))
-            }));
-            future.take_if(|_| !matches!(polled, Ok(Poll::Pending)));
+impl InlineTask {
+    /// Polls the future if it was woken, and returns `Ready` once it has ended. `slot` is the
+    /// content of `self.future`, which the caller has locked.
+    fn poll_if_woken(self: &Arc<Self>, slot: &mut Option<BoxFuture<'static, ()>>) -> Poll<()> {
+        let Some(future) = slot else {
+            return Poll::Ready(());
+        };
+        let was_woken = self.is_woken.swap(false, Ordering::SeqCst);
+        if !was_woken {
+            return Poll::Pending;
         }
-        future.is_none()
+
+        let _runtime_context = self.runtime.enter();
+        let waker = Waker::from(Arc::clone(self));
+        let mut context = Context::from_waker(&waker);
+        // As in the runtime, a panic ends only its task.
+        let outcome = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(&mut context)));
+        if matches!(outcome, Ok(Poll::Pending)) {
+            return Poll::Pending;
+        }
+
+        *slot = None;
+        Poll::Ready(())
     }
 }
 
-impl Wake for Task {
+impl Wake for InlineTask {
     fn wake(self: Arc<Self>) {
-        self.is_due.store(true, Ordering::SeqCst);
-        if !inline::defer(&self) {
-            self.owner.wake();
+        self.is_woken.store(true, Ordering::SeqCst);
+        let will_run_inline = inline::defer(&self);
+        if !will_run_inline {
+            self.runtime_waker.wake();
         }
     }
 }
 
-impl Job for Task {
+impl Job for InlineTask {
     fn run(self: Arc<Self>, _: Thread) {
-        if self
-            .future
-            .try_lock()
-            .map_or(true, |mut future| self.poll(&mut future))
-        {
-            self.owner.wake();
+        let Some(mut slot) = self.future.try_lock() else {
+            // Another thread is polling the future, and may have missed this wake-up.
+            self.runtime_waker.wake();
+            return;
+        };
+        let progress = self.poll_if_woken(&mut slot);
+        drop(slot);
+
+        // The runtime's task must end with the future.
+        if progress.is_ready() {
+            self.runtime_waker.wake();
         }
     }
 
-    /// Only the stream's task wakes that of its connection. A slow job between them would hold up
-    /// the whole link.
+    /// Always true: only a stream's task wakes the task of its connection, so a slow job between
+    /// the two would hold up the whole peer link.
     fn is_continued(&self) -> bool {
         true
     }
 }
 
-/// The task in the runtime. The future ends with it, although wakers refer to the future for
-/// longer.
-struct Owner(Arc<Task>);
+/// The runtime's handle to an [`InlineTask`]. Dropping it drops the future, even if wakers still
+/// refer to the task.
+struct RuntimeTask {
+    task: Arc<InlineTask>,
+}
 
-impl Owner {
+impl RuntimeTask {
     fn poll(&self, context: &Context<'_>) -> Poll<()> {
-        self.0.owner.register(context.waker());
-        if self.0.poll(&mut locked(&self.0.future)) {
-            Poll::Ready(())
-        } else {
-            Poll::Pending
-        }
+        self.task.runtime_waker.register(context.waker());
+        let mut slot = self.task.future.lock();
+        self.task.poll_if_woken(&mut slot)
     }
 }
 
-impl Drop for Owner {
+impl Drop for RuntimeTask {
     fn drop(&mut self) {
-        locked(&self.0.future).take();
+        let mut slot = self.task.future.lock();
+        *slot = None;
     }
 }

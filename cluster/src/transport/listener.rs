@@ -28,44 +28,53 @@ const UNAUTHENTICATED_MAX: usize = 64;
 /// The pause after a failed accept, for example when the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Milliseconds since the transport's start.
+/// A monotonic clock that counts milliseconds since the transport's start.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Clock(Instant);
+pub(super) struct Clock {
+    start: Instant,
+}
 
 impl Clock {
     pub(super) fn start() -> Self {
-        Self(Instant::now())
+        Self {
+            start: Instant::now(),
+        }
     }
 
     pub(super) fn now_ms(self) -> u64 {
-        u64::try_from(self.0.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }
 
-/// The state of one accepted connection, shared with the streams on it.
+/// The state of one accepted connection, shared between its socket and the streams on it.
 #[derive(Debug)]
-pub(super) struct Meter {
+pub(super) struct ConnectionState {
     clock: Clock,
-    /// When bytes were last received.
-    heard_ms: AtomicU64,
-    proven: AtomicBool,
+    last_received_ms: AtomicU64,
+    is_authenticated: AtomicBool,
 }
 
-impl Meter {
-    pub(super) fn heard_ms(&self) -> u64 {
-        self.heard_ms.load(Ordering::Relaxed)
+impl ConnectionState {
+    /// When the connection last received bytes, by the transport's [`Clock`].
+    pub(super) fn last_received_ms(&self) -> u64 {
+        self.last_received_ms.load(Ordering::Relaxed)
     }
 
-    /// Lifts the limits for unauthenticated connections.
-    pub(super) fn prove(&self) {
-        self.proven.store(true, Ordering::Relaxed);
+    /// Records that the caller has authenticated, which lifts the limits on its connection.
+    pub(super) fn mark_authenticated(&self) {
+        self.is_authenticated.store(true, Ordering::Relaxed);
+    }
+
+    fn record_received_bytes(&self) {
+        self.last_received_ms
+            .store(self.clock.now_ms(), Ordering::Relaxed);
     }
 }
 
 /// An accepted connection, as passed to the gRPC server.
-pub(super) struct Accepted {
+pub(super) struct AcceptedConnection {
     stream: Box<dyn Duplex>,
-    meter: Arc<Meter>,
+    state: Arc<ConnectionState>,
 }
 
 /// A plain or a TLS connection.
@@ -73,153 +82,184 @@ trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
 
-/// The socket of an accepted connection.
-struct Metered {
+/// The socket of an accepted connection. It records when bytes arrive, and fails if the caller
+/// exceeds the limits for unauthenticated connections.
+struct MonitoredSocket {
     stream: TcpStream,
-    meter: Arc<Meter>,
-    unproven: Option<Unauthenticated>,
+    state: Arc<ConnectionState>,
+    /// `None` once the caller has authenticated.
+    handshake_limits: Option<HandshakeLimits>,
 }
 
-struct Unauthenticated {
+/// What limits a connection until its caller has authenticated.
+struct HandshakeLimits {
     deadline: Pin<Box<Sleep>>,
-    read: u64,
+    received_bytes: u64,
     eviction: Eviction,
+    /// Holds the connection's slot among the unauthenticated ones.
     _ticket: Ticket,
 }
 
-impl Connected for Accepted {
-    type ConnectInfo = Arc<Meter>;
+impl Connected for AcceptedConnection {
+    type ConnectInfo = Arc<ConnectionState>;
 
     fn connect_info(&self) -> Self::ConnectInfo {
-        Arc::clone(&self.meter)
+        Arc::clone(&self.state)
     }
 }
 
-/// Returns an endless stream of accepted connections.
-pub(super) fn accept(
+/// Accepts TCP connections, as far as the admission control allows.
+struct Acceptor {
     listener: TcpListener,
+    admission: Admission,
     clock: Clock,
-    handshake_ms: u64,
-    tls: Option<Credentials>,
-) -> impl Stream<Item = io::Result<Accepted>> {
-    let unproven = Admission::new(UNAUTHENTICATED_MAX);
-    let sockets = futures_util::stream::unfold(
-        (listener, unproven),
-        move |(listener, unproven)| async move {
-            loop {
-                let (stream, peer) = match listener.accept().await {
-                    Ok(accepted) => accepted,
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot accept a connection of another node");
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
-                        continue;
-                    }
-                };
-                let (ticket, eviction) = unproven.admit(peer.ip()).await;
-                if stream.set_nodelay(true).is_err() {
-                    // The connection is closed already.
+    handshake_timeout: Duration,
+}
+
+impl Acceptor {
+    /// Waits for the next connection, and for a slot among the unauthenticated ones.
+    async fn accept(&self) -> MonitoredSocket {
+        loop {
+            let (stream, peer) = match self.listener.accept().await {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a connection of another node");
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
                     continue;
                 }
-                let meter = Arc::new(Meter {
-                    clock,
-                    heard_ms: AtomicU64::new(clock.now_ms()),
-                    proven: AtomicBool::new(false),
-                });
-                let deadline = Box::pin(tokio::time::sleep(Duration::from_millis(handshake_ms)));
-                let unproven_yet = Some(Unauthenticated {
-                    deadline,
-                    read: 0,
-                    eviction,
-                    _ticket: ticket,
-                });
-                return Some((
-                    Metered {
-                        stream,
-                        meter,
-                        unproven: unproven_yet,
-                    },
-                    (listener, unproven),
-                ));
+            };
+            let (ticket, eviction) = self.admission.admit(peer.ip()).await;
+            if stream.set_nodelay(true).is_err() {
+                // The connection is closed already.
+                continue;
             }
-        },
-    );
-    // The admission limits the number of handshakes, and `Metered` their time.
-    let handshakes = sockets
-        .map(move |socket| tokio::spawn(secure(socket, tls.clone())))
-        .buffer_unordered(usize::MAX);
-    handshakes.filter_map(|ended| std::future::ready(ended.ok().flatten().map(Ok)))
+
+            let state = ConnectionState {
+                clock: self.clock,
+                last_received_ms: AtomicU64::new(self.clock.now_ms()),
+                is_authenticated: AtomicBool::new(false),
+            };
+            let limits = HandshakeLimits {
+                deadline: Box::pin(tokio::time::sleep(self.handshake_timeout)),
+                received_bytes: 0,
+                eviction,
+                _ticket: ticket,
+            };
+            return MonitoredSocket {
+                stream,
+                state: Arc::new(state),
+                handshake_limits: Some(limits),
+            };
+        }
+    }
 }
 
-/// Performs the TLS handshake if there are credentials.
-async fn secure(socket: Metered, tls: Option<Credentials>) -> Option<Accepted> {
-    let meter = Arc::clone(&socket.meter);
-    let Some(tls) = tls else {
-        return Some(Accepted {
-            stream: Box::new(socket),
-            meter,
-        });
+/// Returns an endless stream of accepted connections. With `tls`, it has only those whose TLS
+/// handshake has succeeded.
+pub(super) fn accept_connections(
+    listener: TcpListener,
+    clock: Clock,
+    handshake_timeout: Duration,
+    tls: Option<Credentials>,
+) -> impl Stream<Item = io::Result<AcceptedConnection>> {
+    let acceptor = Acceptor {
+        listener,
+        admission: Admission::new(UNAUTHENTICATED_MAX),
+        clock,
+        handshake_timeout,
     };
-    let log = |error: &io::Error| tracing::debug!(%error, "a TLS handshake on the port for other nodes failed");
-    Some(Accepted {
-        stream: Box::new(tls.accept(socket).await.inspect_err(log).ok()?),
-        meter,
-    })
+    let sockets = futures_util::stream::unfold(acceptor, |acceptor| async move {
+        let socket = acceptor.accept().await;
+        Some((socket, acceptor))
+    });
+
+    // The TLS handshakes run concurrently. The admission limits their number, and the socket their
+    // time.
+    let handshakes = sockets
+        .map(move |socket| tokio::spawn(accept_tls(socket, tls.clone())))
+        .buffer_unordered(usize::MAX);
+    handshakes
+        .filter_map(|outcome| std::future::ready(outcome.ok().flatten()))
+        .map(Ok)
 }
 
-impl Metered {
+/// Performs the TLS handshake if there are credentials. Returns `None` if it fails.
+async fn accept_tls(
+    socket: MonitoredSocket,
+    tls: Option<Credentials>,
+) -> Option<AcceptedConnection> {
+    let state = Arc::clone(&socket.state);
+    let Some(tls) = tls else {
+        let stream = Box::new(socket);
+        return Some(AcceptedConnection { stream, state });
+    };
+
+    match tls.accept(socket).await {
+        Ok(tls_stream) => {
+            let stream = Box::new(tls_stream);
+            Some(AcceptedConnection { stream, state })
+        }
+        Err(error) => {
+            tracing::debug!(%error, "a TLS handshake on the port for other nodes failed");
+            None
+        }
+    }
+}
+
+impl MonitoredSocket {
+    /// Fails if the caller has not authenticated yet, and has sent too much, was evicted or has run
+    /// out of time. Registers the task to be woken by an eviction and by the deadline.
     fn check_handshake_limits(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        let Some(unproven) = &mut self.unproven else {
+        let Some(limits) = &mut self.handshake_limits else {
             return Ok(());
         };
-        if self.meter.proven.load(Ordering::Relaxed) {
-            self.unproven = None;
+        if self.state.is_authenticated.load(Ordering::Relaxed) {
+            self.handshake_limits = None;
             return Ok(());
         }
-        if unproven.read > UNAUTHENTICATED_LEN_MAX {
+
+        if limits.received_bytes > UNAUTHENTICATED_LEN_MAX {
             return Err(io::Error::other(
                 "the caller sent too much before it authenticated",
             ));
         }
-        if unproven.eviction.is_terminated()
-            || Pin::new(&mut unproven.eviction).poll(context).is_ready()
-        {
+        // A oneshot receiver must not be polled again after it has completed.
+        let eviction = &mut limits.eviction;
+        let is_evicted = eviction.is_terminated() || Pin::new(eviction).poll(context).is_ready();
+        if is_evicted {
             return Err(io::Error::other(
                 "the caller was evicted before it authenticated",
             ));
         }
-        if unproven.deadline.as_mut().poll(context).is_ready() {
+        if limits.deadline.as_mut().poll(context).is_ready() {
             return Err(io::Error::from(io::ErrorKind::TimedOut));
         }
         Ok(())
     }
 }
 
-impl AsyncRead for Metered {
+impl AsyncRead for MonitoredSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        if let Err(error) = this.check_handshake_limits(context) {
-            return Poll::Ready(Err(error));
-        }
-        let before = buffer.filled().len();
-        let polled = Pin::new(&mut this.stream).poll_read(context, buffer);
-        let read = (buffer.filled().len() - before) as u64;
-        if read > 0 {
-            this.meter
-                .heard_ms
-                .store(this.meter.clock.now_ms(), Ordering::Relaxed);
-            if let Some(unproven) = &mut this.unproven {
-                unproven.read += read;
+        self.check_handshake_limits(context)?;
+
+        let len_before = buffer.filled().len();
+        let outcome = Pin::new(&mut self.stream).poll_read(context, buffer);
+        let received_bytes = (buffer.filled().len() - len_before) as u64;
+        if received_bytes > 0 {
+            self.state.record_received_bytes();
+            if let Some(limits) = &mut self.handshake_limits {
+                limits.received_bytes += received_bytes;
             }
         }
-        polled
+        outcome
     }
 }
 
-impl AsyncWrite for Metered {
+impl AsyncWrite for MonitoredSocket {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -252,7 +292,7 @@ impl AsyncWrite for Metered {
     }
 }
 
-impl AsyncRead for Accepted {
+impl AsyncRead for AcceptedConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -262,7 +302,7 @@ impl AsyncRead for Accepted {
     }
 }
 
-impl AsyncWrite for Accepted {
+impl AsyncWrite for AcceptedConnection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

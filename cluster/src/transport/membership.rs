@@ -18,8 +18,8 @@ pub struct MembershipView {
     /// The id with which the cluster was bootstrapped. Empty if the node knows of no cluster.
     pub cluster_id: String,
     /// If the node has restarted with data but without a cluster id: the ids of the data
-    /// directories of the peers that it had met before. Only these can tell it which cluster its
-    /// data belong to.
+    /// directories of the peers that it had met before. Only those peers can tell the node which
+    /// cluster its data belong to. Otherwise empty.
     pub first_peers: Vec<u64>,
     /// The epoch of the cluster's latest forced recovery; 0 if there was none.
     pub recovery_epoch: u64,
@@ -47,21 +47,35 @@ pub enum Relation {
 impl MembershipView {
     /// Whether the given node is a member of the cluster; `None` if this view cannot tell.
     pub fn lists(&self, node: NodeId) -> Option<bool> {
-        let is_one = self.nodes.contains(&node);
-        (!self.cluster_id.is_empty() && (is_one || self.is_up_to_date)).then_some(is_one)
+        if self.cluster_id.is_empty() {
+            return None;
+        }
+        if self.nodes.contains(&node) {
+            return Some(true);
+        }
+        // A stale view may lack a node that has joined lately.
+        if self.is_up_to_date {
+            Some(false)
+        } else {
+            None
+        }
     }
 
     /// Compares another node's cluster id and recovery epoch with this view.
-    pub fn relation_to(&self, met: &Introduction) -> Relation {
-        let may_be_ours =
-            self.first_peers.is_empty() || self.first_peers.contains(&met.data_dir_id);
-        if met.cluster_id.is_empty() || (self.cluster_id.is_empty() && may_be_ours) {
+    pub fn relation_to(&self, other: &Introduction) -> Relation {
+        if other.cluster_id.is_empty() {
             return Relation::Same;
         }
-        if self.cluster_id != met.cluster_id {
+        let may_adopt_cluster_id =
+            self.first_peers.is_empty() || self.first_peers.contains(&other.data_dir_id);
+        if self.cluster_id.is_empty() && may_adopt_cluster_id {
+            return Relation::Same;
+        }
+        if self.cluster_id != other.cluster_id {
             return Relation::OtherCluster;
         }
-        match met.recovery_epoch {
+
+        match other.recovery_epoch {
             Some(recovery_epoch) if recovery_epoch < self.recovery_epoch => Relation::OlderEpoch,
             Some(recovery_epoch) if recovery_epoch > self.recovery_epoch => Relation::NewerEpoch,
             _ => Relation::Same,
@@ -82,17 +96,17 @@ impl Membership {
     /// Whether the other node's store belongs to another cluster. Nothing else that such a node
     /// says counts, and nothing may pass between the two. A node without data learns its cluster
     /// while its peer links are open, so this can become true after the handshake.
-    pub fn is_foreign(&self, met: &Introduction) -> bool {
-        self.0.load().relation_to(met) == Relation::OtherCluster
+    pub fn is_foreign(&self, other: &Introduction) -> bool {
+        self.0.load().relation_to(other) == Relation::OtherCluster
     }
 
     /// Replaces the view. Returns whether it changed.
     pub fn set(&self, view: MembershipView) -> bool {
-        let changed = *self.0.load_full() != view;
-        if changed {
-            self.0.store(Arc::new(view));
+        if *self.view() == view {
+            return false;
         }
-        changed
+        self.0.store(Arc::new(view));
+        true
     }
 }
 
@@ -118,7 +132,7 @@ pub struct Introduction {
     pub lists_us: Option<bool>,
     /// The reporting node's clock at the handshake, in milliseconds since 1970; 0 if not reported.
     pub time_ms: u64,
-    /// What the reporting node held of the cluster's time then.
+    /// The reporting node's opinion of the cluster's agreed time, at the handshake.
     pub clock_opinion: warren_proto::group::ClockOpinion,
     /// This node's latest incarnation that the reporting node has met; 0 if not reported.
     pub our_incarnation: u64,

@@ -1,393 +1,188 @@
-//! The two streams of a peer link: the outgoing one, which this node keeps open, and the incoming
-//! one from the peer.
+//! A peer link: both directions between this node and one peer.
+//!
+//! Each direction is a gRPC stream of its own. This node keeps the [`outgoing`] stream open, and
+//! the peer opens the [`incoming`] one. This file has the state that their tasks share.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use futures_util::Stream;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
-use tonic::{Status, Streaming};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tonic::transport::Endpoint;
 use warren_proto::transport as wire;
-use wire::peer_link_request;
 
-use super::Introduction;
-use super::dictionary::Dictionary;
-use super::executor::InlineExecutor;
-use super::grpc::{Failure, IncomingStream, PeerLink, Shared};
-use super::handshake::{
-    self, Authenticated, Caller, HandshakeError, PeerRegistry as _, Purpose, Refusal,
-};
-use super::listener::Meter;
-use super::send_queue::{Batch, Reassembler, StreamToken};
+use super::failure::RpcFailure;
+use super::listener::ConnectionState;
+use super::send_queue::SendQueue;
+use super::{Options, Peer, PeerLinkStats, grpc};
 use crate::liveness::Event;
 
-/// A peer link that was open for at least this long reconnects without backoff when it breaks.
-const STEADY_MS: u64 = 500;
+pub(super) mod incoming;
+pub(super) mod outgoing;
 
-/// Keeps an outgoing stream open until the peer is removed.
-pub(super) async fn keep(shared: Arc<Shared>, link: Arc<PeerLink>) {
-    let mut gone = link.gone.subscribe();
-    tokio::select! {
-        () = keep_open(&shared, &link) => {}
-        // Cannot fail, because `link` owns the sender.
-        _ = gone.wait_for(|gone| *gone) => {}
+/// The state of both directions between this node and a peer.
+pub(super) struct PeerLink {
+    pub(super) peer: Peer,
+    /// The envelopes that wait for the outgoing stream.
+    pub(super) queue: SendQueue,
+    /// Cuts the backoff short, so that the outgoing stream reconnects at once.
+    reconnect_now: Notify,
+    /// Becomes true when the peer is removed from the set of peers, or replaced.
+    is_closed: watch::Sender<bool>,
+    /// The stream whose envelopes are delivered, if one is open.
+    incoming_stream: Mutex<Option<IncomingStream>>,
+    /// The peer's incarnation on its latest incoming stream; 0 if there was none yet.
+    incoming_incarnation: AtomicU64,
+    received_envelopes: AtomicU64,
+    received_bytes: AtomicU64,
+}
+
+/// A handle to an incoming stream from a peer. A newer stream supersedes it.
+#[derive(Clone)]
+struct IncomingStream {
+    incarnation: u64,
+    connection: Arc<ConnectionState>,
+    /// Tells the stream's task to end. Clones share it, so it also identifies the stream.
+    superseded: Arc<Notify>,
+}
+
+/// Whether envelopes may be missing between a new incoming stream and the one before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Continuity {
+    /// The stream is the first of its incarnation, and no other stream was open.
+    FirstStream,
+    /// The stream supersedes an open one, or its incarnation had an earlier one. Envelopes that the
+    /// peer sent while that stream was breaking may be lost.
+    PossibleLoss,
+}
+
+impl IncomingStream {
+    fn new(incarnation: u64, connection: Arc<ConnectionState>) -> Self {
+        Self {
+            incarnation,
+            connection,
+            superseded: Arc::new(Notify::new()),
+        }
+    }
+
+    fn is_same_stream(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.superseded, &other.superseded)
     }
 }
 
-async fn keep_open(shared: &Arc<Shared>, link: &Arc<PeerLink>) {
-    let node = link.peer.node;
-    let mut backoff = Backoff::default();
-    loop {
-        match open(shared, link).await {
-            Ok(opened) => {
-                let at_ms = shared.clock.now_ms();
-                hold(shared, link, opened).await;
-                if shared.clock.now_ms().saturating_sub(at_ms) >= STEADY_MS {
-                    backoff = Backoff::default();
-                    continue;
-                }
-            }
-            Err(HandshakeError::Refused(refusal)) => {
-                shared.log_refusal(format!(
-                    "node {:?} refuses a peer: {refusal}",
-                    shared.identity.name
-                ));
-            }
-            Err(HandshakeError::Forgotten(reason)) => {
-                shared.log_refusal(reason.clone());
-                shared.inbox().forgotten(reason);
-            }
-            Err(HandshakeError::Stopped(incarnation)) => {
-                shared.step(Event::Ended { node, incarnation })
-            }
-            Err(HandshakeError::Failed(failure)) if failure.is_refusal() => {
-                let name = &link.peer.name;
-                let text = failure.text;
-                shared.log_refusal(format!(
-                    "node {:?} was refused by {name:?}: {text}",
-                    shared.identity.name
-                ));
-            }
-            Err(HandshakeError::Failed(failure)) if failure.is_tls_error() => {
-                let name = &link.peer.name;
-                let text = failure.text;
-                shared.log_refusal(format!(
-                    "node {:?} has no TLS connection to {name:?}: {text}",
-                    shared.identity.name
-                ));
-            }
-            Err(HandshakeError::Failed(failure)) => {
-                tracing::debug!(peer = %link.peer.name, reason = %failure.text, "no peer link");
-                if failure.io == Some(std::io::ErrorKind::ConnectionRefused) {
-                    shared.step(Event::Refused { node });
-                }
-            }
-        }
-        let pause = backoff.next(
-            shared.options.backoff_min_ms,
-            shared.options.backoff_max_ms,
-            rand::random(),
+impl PeerLink {
+    /// Creates a peer link that has no streams yet.
+    pub(super) fn new(peer: Peer, options: &Options) -> Arc<Self> {
+        let queue = SendQueue::new(
+            options.queue_bytes_max,
+            options.queue_len_max,
+            options.shared_parts,
         );
-        tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            () = link.reconnect_now.notified() => {}
-        }
-    }
-}
-
-struct Opened {
-    proven: Authenticated,
-    responses: Streaming<wire::PeerLinkResponse>,
-    token_tx: oneshot::Sender<(StreamToken, Introduction)>,
-}
-
-async fn open(shared: &Arc<Shared>, link: &Arc<PeerLink>) -> Result<Opened, HandshakeError> {
-    let limit = Duration::from_millis(shared.options.handshake_ms);
-    let opening = async {
-        // A socket belongs to the runtime that opens it.
-        let endpoint = link
-            .endpoint()?
-            .executor(InlineExecutor(shared.senders.clone()));
-        let owned = Arc::clone(shared);
-        let connected = shared
-            .senders
-            .spawn(async move { timeout(limit, owned.connect(endpoint)).await });
-        let mut client = connected
-            .await
-            .ok()
-            .and_then(Result::ok)
-            .ok_or_else(too_slow)??;
-        let caller = Caller::node(
-            &shared.identity,
-            Purpose::PeerLink,
-            &link.peer.name,
-            link.peer.node,
-        );
-        let caller = caller.having_met(shared.latest_incarnation(link.peer.node));
-        let (opening_tx, opening_rx) = mpsc::channel(2);
-        let (token_tx, token_rx) = oneshot::channel();
-        let _room = opening_tx
-            .send(handshake::first_message::<wire::PeerLinkRequest>(&caller))
-            .await;
-        let requests = outgoing(Arc::clone(shared), Arc::clone(link), opening_rx, token_rx);
-        let mut responses = client.peer_link(requests).await?.into_inner();
-        let admit = |proven: &Authenticated| {
-            // The callee checks the recovery epoch.
-            shared.inbox().introduced(proven.introduction.clone());
-            shared.check_callee(proven)?;
-            let stale = shared.admit(proven.node, proven.incarnation);
-            stale.map_err(|stale| Refusal::Stale(proven.name.clone(), stale))
-        };
-        let proven = handshake::call(caller, &opening_tx, &mut responses, admit).await?;
-        Ok(Opened {
-            proven,
-            responses,
-            token_tx,
+        Arc::new(Self {
+            peer,
+            queue,
+            reconnect_now: Notify::new(),
+            is_closed: watch::Sender::new(false),
+            incoming_stream: Mutex::default(),
+            incoming_incarnation: AtomicU64::new(0),
+            received_envelopes: AtomicU64::new(0),
+            received_bytes: AtomicU64::new(0),
         })
-    };
-    timeout(limit, opening)
-        .await
-        .map_err(|_elapsed| too_slow())?
-}
-
-fn too_slow() -> HandshakeError {
-    HandshakeError::Failed(Failure {
-        text: "the handshake took too long".to_owned(),
-        code: None,
-        io: None,
-    })
-}
-
-/// Opens the send queue for the stream, and waits until the stream breaks.
-async fn hold(shared: &Arc<Shared>, link: &PeerLink, opened: Opened) {
-    let Opened {
-        proven,
-        mut responses,
-        token_tx,
-    } = opened;
-    let node = proven.node;
-    let incarnation = proven.incarnation;
-    shared.step(Event::Opened { node, incarnation });
-    let token = link.queue.open();
-    let _gone = token_tx.send((token.clone(), proven.introduction));
-    shared.inbox().peer_link_writable(node);
-    tokio::select! {
-        () = token.ended() => {}
-        // The callee sends nothing after the handshake, so a message also counts as the end of the
-        // stream.
-        response = responses.message() => if let Err(status) = response {
-            tracing::info!(peer = %link.peer.name, reason = status.message(), "the peer link broke");
-        },
     }
-    shared.step(Event::Closed { node, incarnation });
-    if link.queue.end(&token) {
-        shared.inbox().peer_link_reset(node);
+
+    /// Builds the gRPC endpoint for the peer's address.
+    pub(super) fn endpoint(&self) -> Result<Endpoint, RpcFailure> {
+        grpc::endpoint(&self.peer.address).map_err(RpcFailure::from)
     }
-}
 
-struct OutgoingStream {
-    shared: Arc<Shared>,
-    link: Arc<PeerLink>,
-    opening_rx: mpsc::Receiver<wire::PeerLinkRequest>,
-    token_rx: Option<oneshot::Receiver<(StreamToken, Introduction)>>,
-    token: StreamToken,
-    callee: Introduction,
-    dictionary: Dictionary,
-}
+    /// Ends both streams and drops the queued envelopes. The outgoing stream then reconnects.
+    pub(super) fn reset(&self) {
+        self.replace_incoming(None);
+        self.queue.reset();
+    }
 
-/// The caller's requests: first its handshake messages, then batches from the send queue. Ends when
-/// the queue is reset.
-fn outgoing(
-    shared: Arc<Shared>,
-    link: Arc<PeerLink>,
-    opening_rx: mpsc::Receiver<wire::PeerLinkRequest>,
-    token_rx: oneshot::Receiver<(StreamToken, Introduction)>,
-) -> impl Stream<Item = wire::PeerLinkRequest> {
-    let outgoing = OutgoingStream {
-        shared,
-        link,
-        opening_rx,
-        token_rx: Some(token_rx),
-        token: StreamToken::default(),
-        callee: Introduction::default(),
-        dictionary: Dictionary::default(),
-    };
-    futures_util::stream::unfold(outgoing, |mut outgoing| async move {
-        if outgoing.token_rx.is_some()
-            && let Some(opening) = outgoing.opening_rx.recv().await
-        {
-            return Some((opening, outgoing));
+    /// Ends both streams for good, and drops the queued envelopes.
+    pub(super) fn close(&self) {
+        self.is_closed.send_replace(true);
+        self.reset();
+    }
+
+    /// Returns the traffic counters of both directions.
+    pub(super) fn stats(&self) -> PeerLinkStats {
+        let counters = self.queue.counters();
+        PeerLinkStats {
+            node: self.peer.node,
+            open: counters.is_open,
+            queued: counters.queued,
+            queued_bytes: counters.queued_bytes,
+            sent: counters.sent,
+            sent_bytes: counters.sent_bytes,
+            refused: counters.refused,
+            received: self.received_envelopes.load(Ordering::Relaxed),
+            received_bytes: self.received_bytes.load(Ordering::Relaxed),
+            resets: counters.resets,
         }
-        if let Some(token_rx) = outgoing.token_rx.take() {
-            (outgoing.token, outgoing.callee) = token_rx.await.ok()?;
+    }
+
+    /// Builds the event that tells the failure detector when the peer last sent bytes. Returns
+    /// `None` if no incoming stream is open.
+    pub(super) fn last_heard_event(&self) -> Option<Event> {
+        let current = self.incoming_stream.lock();
+        let stream = current.as_ref()?;
+        Some(Event::Heard {
+            node: self.peer.node,
+            incarnation: stream.incarnation,
+            at_ms: stream.connection.last_received_ms(),
+        })
+    }
+
+    /// Makes `stream` the current incoming stream, and ends the one that it supersedes.
+    fn register_incoming(&self, stream: IncomingStream) -> Continuity {
+        let incarnation = stream.incarnation;
+        let superseded_stream = self.replace_incoming(Some(stream));
+        let previous_incarnation = self
+            .incoming_incarnation
+            .swap(incarnation, Ordering::Relaxed);
+
+        if previous_incarnation == incarnation || superseded_stream.is_some() {
+            Continuity::PossibleLoss
+        } else {
+            Continuity::FirstStream
         }
-        let Batch {
-            mut envelopes,
-            writable,
-        } = outgoing.link.queue.take(&outgoing.token).await?;
-        if writable {
-            outgoing
-                .shared
-                .inbox()
-                .peer_link_writable(outgoing.link.peer.node);
+    }
+
+    /// Replaces the current incoming stream. Tells the old one to end, and returns it.
+    fn replace_incoming(&self, new_stream: Option<IncomingStream>) -> Option<IncomingStream> {
+        let old_stream = std::mem::replace(&mut *self.incoming_stream.lock(), new_stream);
+        if let Some(old_stream) = &old_stream {
+            old_stream.superseded.notify_one();
         }
-        yield_if_shared(&envelopes).await;
-        outgoing.dictionary.compress(&mut envelopes);
-        if outgoing
-            .shared
-            .identity
-            .membership
-            .is_foreign(&outgoing.callee)
-        {
+        old_stream
+    }
+
+    fn is_current_incoming(&self, stream: &IncomingStream) -> bool {
+        let current = self.incoming_stream.lock();
+        current
+            .as_ref()
+            .is_some_and(|current| current.is_same_stream(stream))
+    }
+
+    /// Removes and returns the incoming stream. Returns `None` if it was superseded already.
+    fn remove_incoming(&self, stream: &IncomingStream) -> Option<IncomingStream> {
+        let mut current = self.incoming_stream.lock();
+        if !current.as_ref()?.is_same_stream(stream) {
             return None;
         }
-        let batch = peer_link_request::Kind::Envelopes(wire::Envelopes { envelopes });
-        Some((wire::PeerLinkRequest { kind: Some(batch) }, outgoing))
-    })
+        current.take()
+    }
 }
 
-/// References take time to process but hardly any room in the socket, so without this a stream
-/// could keep the thread from the other links and from the failure detector.
+/// Lets other tasks run if the batch has shared fragments.
+///
+/// References to such fragments take time to process but hardly any room in the socket. Without
+/// yielding, one stream could starve the other peer links and the failure detector.
 async fn yield_if_shared(batch: &[wire::Envelope]) {
-    if batch.iter().any(|piece| piece.is_shared) {
+    if batch.iter().any(|fragment| fragment.is_shared) {
         tokio::task::yield_now().await;
-    }
-}
-
-/// Serves an incoming stream: authenticates the peer, then delivers its envelopes.
-pub(super) async fn serve(
-    shared: Arc<Shared>,
-    meter: Arc<Meter>,
-    mut requests: Streaming<wire::PeerLinkRequest>,
-    responses: mpsc::Sender<Result<wire::PeerLinkResponse, Status>>,
-) {
-    let Some(proven) = handshake::accept(
-        &shared,
-        Purpose::PeerLink,
-        &meter,
-        &mut requests,
-        &responses,
-    )
-    .await
-    else {
-        return;
-    };
-    let node = proven.node;
-    let incarnation = proven.incarnation;
-    let Some(link) = shared.peer_link(node) else {
-        return;
-    };
-    if let Err(stale) = shared.admit(node, incarnation) {
-        // A newer incarnation connected during this handshake.
-        let _gone = responses
-            .send(Err(Status::permission_denied(stale.to_string())))
-            .await;
-        return;
-    }
-    shared.step(Event::Opened { node, incarnation });
-    let incoming_stream = IncomingStream::new(incarnation, meter);
-    if link.register_incoming(incoming_stream.clone()) {
-        shared.inbox().peer_link_reset(node);
-    }
-    link.reconnect_now.notify_one();
-    let mut dictionary = Dictionary::default();
-    let mut reassembler = Reassembler::default();
-    let reason = loop {
-        let request = tokio::select! {
-            biased;
-            () = incoming_stream.superseded() => break "a newer stream took its place",
-            request = requests.message() => request,
-        };
-        match request {
-            _ if shared.identity.membership.is_foreign(&proven.introduction) => {
-                break "it is from another cluster";
-            }
-            Ok(Some(wire::PeerLinkRequest {
-                kind: Some(peer_link_request::Kind::Envelopes(mut batch)),
-            })) => {
-                yield_if_shared(&batch.envelopes).await;
-                if let Err(reason) = dictionary.expand(&mut batch.envelopes) {
-                    break reason;
-                }
-                if let Err(reason) =
-                    deliver(&shared, &link, &incoming_stream, &mut reassembler, batch)
-                {
-                    break reason;
-                }
-            }
-            Ok(Some(_)) => break "it sent an unexpected message",
-            Ok(None) | Err(_) => break "it ended",
-        }
-    };
-    tracing::info!(peer = %link.peer.name, reason, "a peer's stream ended");
-    shared.step(Event::Closed { node, incarnation });
-    if link.remove_incoming(&incoming_stream) {
-        shared.inbox().peer_link_reset(node);
-    }
-    link.reconnect_now.notify_one();
-    // Tell the peer the reason, if it is still connected.
-    let _gone = responses.try_send(Err(Status::aborted(reason)));
-}
-
-fn deliver(
-    shared: &Shared,
-    link: &PeerLink,
-    incoming_stream: &IncomingStream,
-    reassembler: &mut Reassembler,
-    batch: wire::Envelopes,
-) -> Result<(), &'static str> {
-    if !link.is_current_incoming(incoming_stream) {
-        return Err("a newer stream took its place");
-    }
-    for piece in batch.envelopes {
-        let Some(envelope) = reassembler
-            .join(piece)
-            .map_err(|_| "a long payload arrived in inconsistent fragments")?
-        else {
-            continue;
-        };
-        // Count before delivering, so that the counters include every envelope that the inbox has
-        // seen.
-        link.received.fetch_add(1, Ordering::Relaxed);
-        let len = envelope.payload.len() as u64;
-        link.received_bytes.fetch_add(len, Ordering::Relaxed);
-        shared.inbox().deliver(link.peer.node, envelope);
-    }
-    Ok(())
-}
-
-/// Exponential backoff with jitter.
-#[derive(Debug, Default)]
-struct Backoff {
-    tries: u32,
-}
-
-impl Backoff {
-    /// Returns a random delay between half of the current backoff and all of it.
-    fn next(&mut self, min_ms: u64, max_ms: u64, random: u32) -> Duration {
-        let due_ms = min_ms.saturating_mul(1 << self.tries.min(16)).min(max_ms);
-        self.tries = self.tries.saturating_add(1);
-        Duration::from_millis(due_ms / 2 + u64::from(random) % (due_ms / 2 + 1))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_reconnect_backoff_doubles_up_to_its_maximum() {
-        let mut backoff = Backoff::default();
-        let longest: Vec<u128> = (0..7)
-            .map(|_| backoff.next(20, 500, 0).as_millis())
-            .collect();
-        assert_eq!(longest, [10, 20, 40, 80, 160, 250, 250]);
-        let mut backoff = Backoff { tries: 40 };
-        for random in [0, 1, 250, 251, u32::MAX] {
-            let pause = backoff.next(20, 500, random).as_millis();
-            assert!((250..=500).contains(&pause), "{pause}");
-        }
     }
 }

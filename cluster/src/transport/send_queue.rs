@@ -15,10 +15,10 @@ use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 use std::future::poll_fn;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-use bytes::Bytes;
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 use warren_proto::transport as wire;
@@ -36,8 +36,9 @@ pub(super) const BATCH_LEN: usize = 256 << 10;
 const INLINE_BYTES_MAX: usize = 32 << 10;
 /// The maximum number of envelopes in one batch.
 const BATCH_COUNT_MAX: usize = 4_096;
-/// The queue's limits while the peer link is down: enough for the one-off messages at startup.
+/// The queue's size limit while the peer link is down: enough for the one-off messages at startup.
 const CLOSED_BYTES_MAX: usize = 1 << 20;
+/// The maximum number of queued envelopes while the peer link is down.
 const CLOSED_LEN_MAX: usize = 1_024;
 /// The bytes charged for each envelope in addition to its payload.
 const OVERHEAD: usize = 64;
@@ -47,12 +48,12 @@ const EXPRESS_LEN_MAX: usize = 16 << 10;
 /// lane. It applies to Raft messages and to the others separately, so that clients cannot push
 /// votes and heartbeats out of the lane.
 const EXPRESS_BYTES_MAX: usize = 128 << 10;
-/// Long envelopes for sessions are refused while such envelopes take one part in this many of the
-/// queue's size limit. Their deliveries can wait in the log, where they take no memory and leave
-/// room for replication.
+/// Long envelopes for sessions are refused while such envelopes fill the queue's size limit divided
+/// by this number. Their deliveries can wait in the log, where they take no memory and leave room
+/// for replication.
 const DELIVERIES_DIVISOR: usize = 4;
 
-/// Envelopes that must arrive in order.
+/// A sequence of envelopes on a peer link that must arrive in the order in which they were sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Flow {
     /// The Raft messages of one group, other than the metadata group.
@@ -66,7 +67,7 @@ pub enum Flow {
 }
 
 impl Flow {
-    /// The flow of an envelope for mailbox `to` of `port`.
+    /// Returns the flow of an envelope for the mailbox `to` of `port`.
     pub fn of(port: Port, to: u64) -> Self {
         match port {
             Port::RAFT if to != warren_proto::METADATA_GROUP => Self::Raft(to),
@@ -82,7 +83,10 @@ impl Flow {
     /// Control messages only overtake Raft messages: a metadata entry that deletes a queue must not
     /// arrive before that queue's last replies, nor a session's end before its last batches.
     pub fn may_overtake(self, earlier: Self) -> bool {
-        self != earlier && (self != Self::Control || earlier.is_raft())
+        if self == earlier {
+            return false;
+        }
+        self != Self::Control || earlier.is_raft()
     }
 
     fn is_raft(self) -> bool {
@@ -90,63 +94,85 @@ impl Flow {
     }
 }
 
-pub(super) struct Queue {
-    bytes_max: usize,
-    len_max: usize,
+/// The envelopes that wait for one peer link's outgoing stream.
+pub(super) struct SendQueue {
+    /// The limits while the peer link is open.
+    limits: Limits,
     shared_parts: SharedParts,
     state: Mutex<State>,
+}
+
+/// How much a send queue may hold.
+#[derive(Clone, Copy)]
+struct Limits {
+    /// The size limit in bytes, including each envelope's [`OVERHEAD`].
+    bytes_max: usize,
+    /// The maximum number of envelopes.
+    len_max: usize,
 }
 
 /// Lets a stream drain the queue until the next reset.
 #[derive(Clone, Debug, Default)]
 pub(super) struct StreamToken {
-    number: u64,
-    ended: Arc<Notify>,
+    /// The number of resets before this token. The token is stale after a further one.
+    generation: u64,
+    reset: Arc<Notify>,
 }
 
 impl StreamToken {
     /// Waits until the queue is reset. Only one task may wait at a time.
-    pub(super) async fn ended(&self) {
-        self.ended.notified().await;
+    pub(super) async fn wait_for_reset(&self) {
+        self.reset.notified().await;
     }
 }
 
+/// The part of a send queue that its mutex guards.
 #[derive(Default)]
 struct State {
     express: Vec<Envelope>,
-    /// The size of the express lane in bytes, including the overhead: of its Raft messages, and of
-    /// the others.
-    express_bytes: (usize, usize),
-    /// The envelopes of the bulk lane, each with its shared parts.
-    bulk: VecDeque<(Envelope, Vec<Range<usize>>)>,
+    /// The size of the express lane's Raft messages in bytes, including the overhead.
+    express_raft_bytes: usize,
+    /// The size of the express lane's other envelopes in bytes, including the overhead.
+    express_other_bytes: usize,
+    bulk: VecDeque<BulkEnvelope>,
     /// The number of envelopes in the bulk lane, for each flow that has any.
     bulk_flows: FxHashMap<Flow, usize>,
-    /// How many of them are Raft messages.
+    /// The number of envelopes in the bulk lane that belong to a [`Flow::Raft`].
     bulk_raft_len: usize,
     /// The payload bytes of the long envelopes for sessions.
     delivery_bytes: usize,
-    /// Bytes of the bulk lane's first envelope that were sent already.
-    front_sent: usize,
+    /// The payload bytes of the bulk lane's first envelope that were sent already.
+    front_sent_bytes: usize,
     /// The size of the queued envelopes in bytes, including their overhead.
     bytes: usize,
+    /// The token of the stream that may drain the queue.
     token: StreamToken,
-    /// Wakes the stream while it waits for a batch. Every sender does, since the thread of the
-    /// first may be held up.
-    stream: Option<Waker>,
-    /// The calls of [`Queue::ping_after`] since the last batch.
+    /// Wakes the stream while it waits for a batch. Every sender wakes it, since the thread of the
+    /// first sender may be held up before it runs the stream inline.
+    stream_waker: Option<Waker>,
+    /// The calls of [`SendQueue::tick`] since the last batch.
     idle_ticks: u64,
     /// Whether the stream gets a batch even if that is empty.
-    must_ping: bool,
-    open: bool,
+    is_heartbeat_due: bool,
+    /// Whether an outgoing stream is open.
+    is_open: bool,
     /// A send was refused as full, and no batch has reported since then that the queue is writable
     /// again.
-    refusing: bool,
+    has_refused: bool,
     counters: Counters,
 }
 
+/// An envelope in the bulk lane.
+struct BulkEnvelope {
+    envelope: Envelope,
+    /// The ranges of the payload that go through the dictionary, in ascending order.
+    shared_parts: Vec<Range<usize>>,
+}
+
+/// A send queue's share of [`PeerLinkStats`](super::PeerLinkStats), which explains the fields.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Counters {
-    pub(super) open: bool,
+    pub(super) is_open: bool,
     pub(super) queued: u64,
     pub(super) queued_bytes: u64,
     pub(super) sent: u64,
@@ -155,18 +181,18 @@ pub(super) struct Counters {
     pub(super) resets: u64,
 }
 
-/// The envelopes for one gRPC message.
+/// The envelopes for one gRPC message. An empty batch is a heartbeat.
 pub(super) struct Batch {
     pub(super) envelopes: Vec<wire::Envelope>,
     /// The queue has room again after it refused a send.
-    pub(super) writable: bool,
+    pub(super) is_writable_again: bool,
 }
 
-impl Queue {
+impl SendQueue {
+    /// Creates an empty queue for a peer link that is down.
     pub(super) fn new(bytes_max: usize, len_max: usize, shared_parts: SharedParts) -> Self {
         Self {
-            bytes_max,
-            len_max,
+            limits: Limits { bytes_max, len_max },
             shared_parts,
             state: Mutex::default(),
         }
@@ -178,166 +204,227 @@ impl Queue {
         if envelope.payload.len() > PAYLOAD_LEN_MAX {
             return Err(SendError::TooLong(envelope));
         }
-        let len = envelope.payload.len() + OVERHEAD;
-        let mut shared = if len > SHARED_LEN_MIN {
-            (self.shared_parts)(&envelope)
+        let shared_parts = self.find_shared_parts(&envelope);
+
+        let mut state = self.state.lock();
+        let limits = if state.is_open {
+            self.limits
         } else {
-            Vec::new()
+            self.limits.while_link_is_down()
         };
-        // A longer part would evict its own beginning.
-        shared.retain(|part| (SHARED_LEN_MIN..=dictionary::BYTES_MAX).contains(&part.len()));
-        let mut state = self.lock();
-        let (bytes_max, len_max) = if state.open {
-            (self.bytes_max, self.len_max)
-        } else {
-            (
-                CLOSED_BYTES_MAX.min(self.bytes_max),
-                CLOSED_LEN_MAX.min(self.len_max),
-            )
-        };
-        let empty = state.len() == 0;
-        let deliveries_are_full =
-            delivery_bytes(&envelope) > 0 && state.delivery_bytes >= bytes_max / DELIVERIES_DIVISOR;
-        if !empty
-            && (state.bytes + len > bytes_max || state.len() >= len_max || deliveries_are_full)
-        {
-            state.refusing = true;
+        if !state.has_room_for(&envelope, limits) {
+            state.has_refused = true;
             state.counters.refused += 1;
-            METRICS.peer_link_full.inc_by(state.open.into());
+            if state.is_open {
+                METRICS.peer_link_full.inc();
+            }
             return Err(SendError::Full(envelope));
         }
-        state.push(envelope, shared);
-        match state.bytes <= INLINE_BYTES_MAX {
-            true => state.stream.iter().for_each(Waker::wake_by_ref),
-            false => inline::refusing(|| state.stream.take().into_iter().for_each(Waker::wake)),
+        state.push(envelope, shared_parts);
+
+        if state.bytes <= INLINE_BYTES_MAX {
+            state.wake_stream();
+        } else if let Some(waker) = state.stream_waker.take() {
+            // This thread should not copy that much, so leave the stream to its own thread.
+            inline::refusing(|| waker.wake());
         }
         Ok(())
     }
 
-    /// Must be called at regular ticks. After `ticks` of them without a batch, the stream gets one
-    /// as a heartbeat.
-    pub(super) fn ping_after(&self, ticks: u64) {
-        let mut state = self.lock();
+    /// Returns the ranges of the payload that are worth sending through the dictionary.
+    fn find_shared_parts(&self, envelope: &Envelope) -> Vec<Range<usize>> {
+        if charged_bytes(envelope) <= SHARED_LEN_MIN {
+            return Vec::new();
+        }
+        let mut parts = (self.shared_parts)(envelope);
+        // A part that is longer than the dictionary would evict its own beginning.
+        parts.retain(|part| (SHARED_LEN_MIN..=dictionary::BYTES_MAX).contains(&part.len()));
+        parts
+    }
+
+    /// Counts a tick of the failure detector. After `ticks_per_heartbeat` ticks without a batch,
+    /// the stream gets an empty one as a heartbeat.
+    pub(super) fn tick(&self, ticks_per_heartbeat: u64) {
+        let mut state = self.state.lock();
         state.idle_ticks += 1;
-        if state.idle_ticks >= ticks {
-            state.must_ping = true;
-            state.stream.iter().for_each(Waker::wake_by_ref);
+        if state.idle_ticks >= ticks_per_heartbeat {
+            state.is_heartbeat_due = true;
+            state.wake_stream();
         }
     }
 
     /// Marks the peer link as open, and returns the token for draining the queue.
     pub(super) fn open(&self) -> StreamToken {
-        let mut state = self.lock();
-        state.open = true;
-        state.refusing = false;
+        let mut state = self.state.lock();
+        state.is_open = true;
+        state.has_refused = false;
         state.token.clone()
     }
 
-    /// Resets the queue, unless the token is already stale. Returns whether it did.
-    pub(super) fn end(&self, token: &StreamToken) -> bool {
-        let current = self.lock().token.number == token.number;
-        if current {
-            self.reset();
-        }
-        current
+    /// Whether the token is still valid, because the queue was not reset since it was issued.
+    pub(super) fn is_current(&self, token: &StreamToken) -> bool {
+        self.state.lock().token.generation == token.generation
     }
 
     /// Marks the peer link as down and invalidates the current [`StreamToken`], so that its stream
     /// stops draining the queue. Drops all queued envelopes, because they must not be sent after
     /// earlier ones were lost.
     pub(super) fn reset(&self) {
-        let mut state = self.lock();
-        let next = StreamToken {
-            number: state.token.number + 1,
-            ..StreamToken::default()
+        let mut state = self.state.lock();
+        let new_token = StreamToken {
+            generation: state.token.generation + 1,
+            reset: Arc::default(),
         };
-        let token = std::mem::replace(&mut state.token, next);
-        state.open = false;
-        state.express.clear();
-        state.express_bytes = (0, 0);
-        state.bulk.clear();
-        state.bulk_flows.clear();
-        state.bulk_raft_len = 0;
-        state.delivery_bytes = 0;
-        state.front_sent = 0;
-        state.bytes = 0;
+        let old_token = std::mem::replace(&mut state.token, new_token);
+        state.is_open = false;
+        state.clear_lanes();
         state.counters.resets += 1;
-        state.stream.take().into_iter().for_each(Waker::wake);
-        token.ended.notify_one();
+
+        if let Some(waker) = state.stream_waker.take() {
+            waker.wake();
+        }
+        old_token.reset.notify_one();
     }
 
-    /// Takes up to about [`BATCH_LEN`] bytes of envelopes. Waits while the queue is empty. Returns
-    /// `None` if the token is stale.
-    pub(super) async fn take(&self, token: &StreamToken) -> Option<Batch> {
-        poll_fn(|context| self.poll_take(token, context.waker())).await
+    /// Takes up to about [`BATCH_LEN`] bytes of envelopes. Waits while the queue is empty and no
+    /// heartbeat is due. Returns `None` if the token is stale.
+    pub(super) async fn next_batch(&self, token: &StreamToken) -> Option<Batch> {
+        poll_fn(|context| self.poll_batch(token, context.waker())).await
     }
 
-    fn poll_take(&self, token: &StreamToken, stream: &Waker) -> Poll<Option<Batch>> {
-        let mut state = self.lock();
-        if state.token.number != token.number {
+    /// Takes the next batch if there is one, and otherwise registers `waker` to wait for it.
+    fn poll_batch(&self, token: &StreamToken, waker: &Waker) -> Poll<Option<Batch>> {
+        let mut state = self.state.lock();
+        if state.token.generation != token.generation {
             return Poll::Ready(None);
         }
-        if state.len() == 0 && !state.must_ping {
-            state.stream = Some(stream.clone());
+        if state.is_empty() && !state.is_heartbeat_due {
+            state.stream_waker = Some(waker.clone());
             return Poll::Pending;
         }
-        state.stream = None;
+
+        state.stream_waker = None;
         state.idle_ticks = 0;
-        state.must_ping = false;
+        state.is_heartbeat_due = false;
         let envelopes = state.take_batch();
-        let writable = state.refusing
-            && state.bytes < self.bytes_max / 2
-            && state.len() < self.len_max / 2 + 1
-            && state.delivery_bytes < self.bytes_max / DELIVERIES_DIVISOR / 2;
-        if writable {
-            state.refusing = false;
+
+        let is_writable_again = state.has_refused && state.is_below_half_of(self.limits);
+        if is_writable_again {
+            state.has_refused = false;
         }
         Poll::Ready(Some(Batch {
             envelopes,
-            writable,
+            is_writable_again,
         }))
     }
 
+    /// Returns what the queue holds now, and what it has sent and refused so far.
     pub(super) fn counters(&self) -> Counters {
-        let state = self.lock();
+        let state = self.state.lock();
         Counters {
-            open: state.open,
+            is_open: state.is_open,
             queued: state.len() as u64,
             queued_bytes: (state.bytes - state.len() * OVERHEAD) as u64,
             ..state.counters
         }
     }
+}
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Poisoning can be ignored: no code panics while it holds the lock and the state is
-        // inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+impl Limits {
+    /// Returns the lower limits that apply while no outgoing stream is open.
+    fn while_link_is_down(self) -> Self {
+        Self {
+            bytes_max: self.bytes_max.min(CLOSED_BYTES_MAX),
+            len_max: self.len_max.min(CLOSED_LEN_MAX),
+        }
+    }
+
+    /// The payload bytes of long envelopes for sessions at which further ones are refused.
+    fn delivery_bytes_max(self) -> usize {
+        self.bytes_max / DELIVERIES_DIVISOR
     }
 }
 
 impl State {
+    /// The number of envelopes in both lanes.
     fn len(&self) -> usize {
         self.express.len() + self.bulk.len()
     }
 
-    fn push(&mut self, envelope: Envelope, shared: Vec<Range<usize>>) {
-        let flow = Flow::of(envelope.port, envelope.to);
-        let len = envelope.payload.len();
-        self.bytes += len + OVERHEAD;
-        let may_overtake = len <= EXPRESS_LEN_MAX && self.may_overtake_bulk(flow);
-        let express_bytes = match envelope.port {
-            Port::RAFT => &mut self.express_bytes.0,
-            _ => &mut self.express_bytes.1,
-        };
-        if may_overtake && *express_bytes + len + OVERHEAD <= EXPRESS_BYTES_MAX {
-            *express_bytes += len + OVERHEAD;
-            self.express.push(envelope);
-        } else {
-            *self.bulk_flows.entry(flow).or_default() += 1;
-            self.bulk_raft_len += usize::from(flow.is_raft());
-            self.delivery_bytes += delivery_bytes(&envelope);
-            self.bulk.push_back((envelope, shared));
+    fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Whether the envelope fits within the limits. An empty queue has room for any envelope.
+    fn has_room_for(&self, envelope: &Envelope, limits: Limits) -> bool {
+        if self.is_empty() {
+            return true;
         }
+        if is_long_delivery(envelope) && self.delivery_bytes >= limits.delivery_bytes_max() {
+            return false;
+        }
+        self.bytes + charged_bytes(envelope) <= limits.bytes_max && self.len() < limits.len_max
+    }
+
+    /// Whether the queue has drained to half of each limit, so that refused senders should retry.
+    fn is_below_half_of(&self, limits: Limits) -> bool {
+        self.bytes < limits.bytes_max / 2
+            && self.len() <= limits.len_max / 2
+            && self.delivery_bytes < limits.delivery_bytes_max() / 2
+    }
+
+    /// Wakes the stream if it waits for a batch, and keeps its waker for the next sender.
+    fn wake_stream(&self) {
+        if let Some(waker) = &self.stream_waker {
+            waker.wake_by_ref();
+        }
+    }
+
+    /// Drops all queued envelopes.
+    fn clear_lanes(&mut self) {
+        self.express.clear();
+        self.express_raft_bytes = 0;
+        self.express_other_bytes = 0;
+        self.bulk.clear();
+        self.bulk_flows.clear();
+        self.bulk_raft_len = 0;
+        self.delivery_bytes = 0;
+        self.front_sent_bytes = 0;
+        self.bytes = 0;
+    }
+
+    /// Appends the envelope to the express lane if it is short, may overtake the bulk lane and
+    /// finds room there. Otherwise appends it to the bulk lane.
+    fn push(&mut self, envelope: Envelope, shared_parts: Vec<Range<usize>>) {
+        let flow = Flow::of(envelope.port, envelope.to);
+        let bytes = charged_bytes(&envelope);
+        self.bytes += bytes;
+
+        let is_short = envelope.payload.len() <= EXPRESS_LEN_MAX;
+        if is_short && self.may_overtake_bulk(flow) {
+            let express_bytes = if envelope.port == Port::RAFT {
+                &mut self.express_raft_bytes
+            } else {
+                &mut self.express_other_bytes
+            };
+            if *express_bytes + bytes <= EXPRESS_BYTES_MAX {
+                *express_bytes += bytes;
+                self.express.push(envelope);
+                return;
+            }
+        }
+
+        *self.bulk_flows.entry(flow).or_default() += 1;
+        if flow.is_raft() {
+            self.bulk_raft_len += 1;
+        }
+        if is_long_delivery(&envelope) {
+            self.delivery_bytes += envelope.payload.len();
+        }
+        self.bulk.push_back(BulkEnvelope {
+            envelope,
+            shared_parts,
+        });
     }
 
     /// Whether [`Flow::may_overtake`] holds for every envelope in the bulk lane.
@@ -352,68 +439,72 @@ impl State {
 
     /// Removes the express lane, and up to [`BATCH_LEN`] bytes of the bulk lane.
     fn take_batch(&mut self) -> Vec<wire::Envelope> {
-        let mut envelopes = Vec::with_capacity(self.len().min(BATCH_COUNT_MAX));
+        let mut batch = Vec::with_capacity(self.len().min(BATCH_COUNT_MAX));
+        self.take_express_lane(&mut batch);
+        self.take_bulk_fragments(&mut batch);
+
+        if self.is_empty() {
+            assert_eq!(self.bytes, 0, "an empty send queue counts no bytes");
+        }
+        batch
+    }
+
+    /// Moves all envelopes of the express lane to the batch.
+    fn take_express_lane(&mut self, batch: &mut Vec<wire::Envelope>) {
         for Envelope { port, to, payload } in self.express.drain(..) {
             self.counters.count_sent(payload.len());
-            envelopes.push(wire::Envelope {
+            batch.push(wire::Envelope {
                 port: port.0,
                 to,
                 payload,
                 ..wire::Envelope::default()
             });
         }
-        let (raft_bytes, other_bytes) = std::mem::take(&mut self.express_bytes);
-        self.bytes -= raft_bytes + other_bytes;
+
+        self.bytes -= self.express_raft_bytes + self.express_other_bytes;
+        self.express_raft_bytes = 0;
+        self.express_other_bytes = 0;
+    }
+
+    /// Moves fragments from the front of the bulk lane to the batch, up to [`BATCH_LEN`] bytes.
+    fn take_bulk_fragments(&mut self, batch: &mut Vec<wire::Envelope>) {
         let mut room = BATCH_LEN;
-        while room > 0 && envelopes.len() < BATCH_COUNT_MAX {
-            let from = self.front_sent;
-            let Some((front, shared)) = self.bulk.front() else {
+        while room > 0 && batch.len() < BATCH_COUNT_MAX {
+            let Some(front) = self.bulk.front() else {
                 break;
             };
-            let port = front.port;
-            let to = front.to;
-            let len = front.payload.len();
-            let (end, is_shared) = match shared.get(shared.partition_point(|part| part.end <= from))
-            {
-                Some(part) if part.contains(&from) => (part.end, true),
-                Some(part) if part.start > from => (part.start, false),
-                Some(_) | None => (len, false),
-            };
-            let piece = front
-                .payload
-                .slice(from..end.min(len).min(from + BATCH_LEN));
-            if piece.len() > room {
+            let fragment = front.fragment_at(self.front_sent_bytes);
+            let fragment_len = fragment.payload.len();
+            // A fragment is never cut to fit, so that equal shared parts give equal fragments.
+            if fragment_len > room {
                 break;
             }
-            room = room.saturating_sub(piece.len() + OVERHEAD);
-            let rest = len - from - piece.len();
-            self.front_sent += piece.len();
-            if rest == 0 {
+
+            room = room.saturating_sub(fragment_len + OVERHEAD);
+            self.front_sent_bytes += fragment_len;
+            if fragment.rest == 0 {
                 self.pop_bulk();
             }
-            envelopes.push(wire::Envelope {
-                port: port.0,
-                to,
-                payload: piece,
-                rest: rest as u64,
-                is_shared,
-                key: 0,
-            });
+            batch.push(fragment);
         }
-        envelopes
     }
 
     /// Removes the bulk lane's first envelope, after its last fragment was taken.
     fn pop_bulk(&mut self) {
-        let Some((sent, _)) = self.bulk.pop_front() else {
+        let Some(BulkEnvelope { envelope, .. }) = self.bulk.pop_front() else {
             return;
         };
-        self.front_sent = 0;
-        self.bytes -= sent.payload.len() + OVERHEAD;
-        self.counters.count_sent(sent.payload.len());
-        let flow = Flow::of(sent.port, sent.to);
-        self.bulk_raft_len -= usize::from(flow.is_raft());
-        self.delivery_bytes -= delivery_bytes(&sent);
+        self.front_sent_bytes = 0;
+        self.bytes -= charged_bytes(&envelope);
+        self.counters.count_sent(envelope.payload.len());
+        if is_long_delivery(&envelope) {
+            self.delivery_bytes -= envelope.payload.len();
+        }
+
+        let flow = Flow::of(envelope.port, envelope.to);
+        if flow.is_raft() {
+            self.bulk_raft_len -= 1;
+        }
         if let Entry::Occupied(mut count) = self.bulk_flows.entry(flow) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
@@ -423,109 +514,47 @@ impl State {
     }
 }
 
-/// What the envelope counts towards the limit for deliveries: see [`DELIVERIES_DIVISOR`].
-fn delivery_bytes(envelope: &Envelope) -> usize {
-    match envelope.payload.len() {
-        len if envelope.port == Port::SESSION && len > EXPRESS_LEN_MAX => len,
-        _ => 0,
+impl BulkEnvelope {
+    /// Returns the fragment that begins at byte `start` of the payload. A fragment has at most
+    /// [`BATCH_LEN`] bytes, and ends where a shared part begins or ends.
+    fn fragment_at(&self, start: usize) -> wire::Envelope {
+        let payload = &self.envelope.payload;
+        let next_part_index = self.shared_parts.partition_point(|part| part.end <= start);
+        let (boundary, is_shared) = match self.shared_parts.get(next_part_index) {
+            Some(part) if part.contains(&start) => (part.end, true),
+            Some(part) if part.start > start => (part.start, false),
+            Some(_) | None => (payload.len(), false),
+        };
+        let end = boundary.min(payload.len()).min(start + BATCH_LEN);
+
+        wire::Envelope {
+            port: self.envelope.port.0,
+            to: self.envelope.to,
+            payload: payload.slice(start..end),
+            rest: (payload.len() - end) as u64,
+            is_shared,
+            // The dictionary sets the key.
+            key: 0,
+        }
     }
 }
 
 impl Counters {
-    fn count_sent(&mut self, len: usize) {
+    fn count_sent(&mut self, payload_len: usize) {
         self.sent += 1;
-        self.sent_bytes += len as u64;
+        self.sent_bytes += payload_len as u64;
     }
 }
 
-/// Reassembles fragmented payloads.
-#[derive(Default)]
-pub(super) struct Reassembler {
-    partial: Option<PartialEnvelope>,
+/// The bytes that the envelope counts towards the queue's size limit.
+fn charged_bytes(envelope: &Envelope) -> usize {
+    envelope.payload.len() + OVERHEAD
 }
 
-struct PartialEnvelope {
-    port: u32,
-    to: u64,
-    payload: Vec<u8>,
-    rest: u64,
-}
-
-/// A fragment does not continue the previous one, or announces too long a payload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a long payload arrived in inconsistent fragments")]
-pub(super) struct InvalidFragment;
-
-impl Reassembler {
-    /// Adds a fragment. Returns the envelope once it is complete.
-    ///
-    /// The envelope's payload is always a copy. A slice would keep the whole receive buffer
-    /// allocated for as long as a log entry is cached, and the stream would need a new buffer for
-    /// the next batch, which costs more than the copy.
-    pub(super) fn join(
-        &mut self,
-        piece: wire::Envelope,
-    ) -> Result<Option<Envelope>, InvalidFragment> {
-        let wire::Envelope {
-            port,
-            to,
-            payload,
-            rest,
-            ..
-        } = piece;
-        // Express envelopes of other flows can arrive between two fragments.
-        let flow = Flow::of(Port(port), to);
-        let is_other_flow =
-            |partial: &PartialEnvelope| Flow::of(Port(partial.port), partial.to) != flow;
-        if rest == 0 && self.partial.as_ref().is_none_or(is_other_flow) {
-            return Ok(Some(Envelope {
-                port: Port(port),
-                to,
-                payload: Bytes::copy_from_slice(&payload),
-            }));
-        }
-        let Some(partial) = &mut self.partial else {
-            let total = total_len(payload.len(), rest).ok_or(InvalidFragment)?;
-            let mut partial = PartialEnvelope {
-                port,
-                to,
-                payload: Vec::with_capacity(total),
-                rest,
-            };
-            partial.payload.extend_from_slice(&payload);
-            self.partial = Some(partial);
-            return Ok(None);
-        };
-        let fits = partial.port == port
-            && partial.to == to
-            && partial.rest.checked_sub(payload.len() as u64) == Some(rest);
-        if !fits || payload.is_empty() {
-            return Err(InvalidFragment);
-        }
-        partial.payload.extend_from_slice(&payload);
-        partial.rest = rest;
-        if rest > 0 {
-            return Ok(None);
-        }
-        let payload = self
-            .partial
-            .take()
-            .map_or_else(Bytes::new, |partial| Bytes::from(partial.payload));
-        Ok(Some(Envelope {
-            port: Port(port),
-            to,
-            payload,
-        }))
-    }
-}
-
-/// The total length of a payload whose first fragment has `len` bytes. `None` if that fragment is
-/// empty or the total exceeds [`PAYLOAD_LEN_MAX`].
-pub(super) fn total_len(len: usize, rest: u64) -> Option<usize> {
-    usize::try_from(rest)
-        .ok()?
-        .checked_add(len)
-        .filter(|total| *total <= PAYLOAD_LEN_MAX && len > 0)
+/// Whether the envelope is for a session and too long for the express lane. Such envelopes have a
+/// limit of their own, given by [`DELIVERIES_DIVISOR`].
+fn is_long_delivery(envelope: &Envelope) -> bool {
+    envelope.port == Port::SESSION && envelope.payload.len() > EXPRESS_LEN_MAX
 }
 
 #[cfg(test)]

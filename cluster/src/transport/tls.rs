@@ -15,25 +15,30 @@ pub(super) async fn connect(
     endpoint: &Endpoint,
     credentials: Credentials,
 ) -> Result<Channel, Error> {
-    endpoint
-        .connect_with_connector(tower::service_fn(move |uri| dial(credentials.clone(), uri)))
-        .await
+    let connector = tower::service_fn(move |uri| open_tls_stream(credentials.clone(), uri));
+    endpoint.connect_with_connector(connector).await
 }
 
-async fn dial(credentials: Credentials, uri: Uri) -> io::Result<TokioIo<tls::Stream<TcpStream>>> {
-    let invalid = |text: &'static str| io::Error::new(io::ErrorKind::InvalidInput, text);
+/// Opens a TCP connection to the host and port in `uri`, and performs the client's TLS handshake.
+async fn open_tls_stream(
+    credentials: Credentials,
+    uri: Uri,
+) -> io::Result<TokioIo<tls::Stream<TcpStream>>> {
+    let Some(host) = uri.host() else {
+        return Err(invalid_address("an address without a host"));
+    };
     // The brackets around an IPv6 address are URI syntax, not part of the host.
-    let host = uri
-        .host()
-        .ok_or_else(|| invalid("an address without a host"))?;
-    let host = host
-        .trim_start_matches('[')
-        .trim_end_matches(']')
-        .to_owned();
-    let port = uri
-        .port_u16()
-        .ok_or_else(|| invalid("an address without a port"))?;
-    let stream = TcpStream::connect((host.as_str(), port)).await?;
-    stream.set_nodelay(true)?;
-    Ok(TokioIo::new(credentials.connect(&host, stream).await?))
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let Some(port) = uri.port_u16() else {
+        return Err(invalid_address("an address without a port"));
+    };
+
+    let socket = TcpStream::connect((host, port)).await?;
+    socket.set_nodelay(true)?;
+    let stream = credentials.connect(host, socket).await?;
+    Ok(TokioIo::new(stream))
+}
+
+fn invalid_address(reason: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, reason)
 }

@@ -1,17 +1,30 @@
 //! Runs the handshake over a gRPC stream, as the caller or the callee of `PeerLink`, `Snapshot` or
 //! `Admin`.
-
-use std::sync::Arc;
-use std::time::Duration;
+//!
+//! ```text
+//!   caller                    callee
+//!   Hello ──────────────────▶
+//!         ◀────────────────── Hello
+//!   Proof ──────────────────▶
+//!         ◀────────────────── Proof
+//!         ◀────────────────── Accepted
+//!   Accepted ───────────────▶
+//! ```
+//!
+//! The caller refuses with the message `Refused`, and the callee by ending the stream with a
+//! status.
 
 use tokio::sync::mpsc;
 use tonic::{Code, Status, Streaming};
 use warren_proto::transport as wire;
 use wire::{CalleeHandshake, CallerHandshake, callee_handshake, caller_handshake};
 
-use super::super::grpc::{Failure, Shared};
-use super::super::listener::Meter;
-use super::{Authenticated, Callee, Caller, HandshakeDecision, Purpose, Refusal, check_relation};
+use super::{
+    Authenticated, Callee, Caller, Purpose, Refusal, TOOL_NODE_ID, Violation, check_relation,
+};
+use crate::transport::failure::RpcFailure;
+use crate::transport::grpc::Shared;
+use crate::transport::listener::ConnectionState;
 
 /// The other end's reason for a refusal is truncated to this many characters in the log.
 const REASON_LEN_MAX: usize = 300;
@@ -28,6 +41,7 @@ pub(in crate::transport) trait CalleeMessage: Send + 'static {
     fn into_handshake(self) -> Option<CalleeHandshake>;
 }
 
+/// Implements [`CallerMessage`] for a request whose `kind` has a variant `Handshake`.
 macro_rules! impl_caller_message {
     ($request:ident, $kind:ident) => {
         impl CallerMessage for wire::$request {
@@ -47,6 +61,7 @@ macro_rules! impl_caller_message {
     };
 }
 
+/// Implements [`CalleeMessage`] for a response whose `kind` has a variant `Handshake`.
 macro_rules! impl_callee_message {
     ($response:ident, $kind:ident) => {
         impl CalleeMessage for wire::$response {
@@ -90,264 +105,302 @@ pub(in crate::transport) enum HandshakeError {
     /// This end refuses the other.
     Refused(Refusal),
     /// The other end refused, or could not be reached.
-    Failed(Failure),
+    Failed(RpcFailure),
     /// A node of the cluster reports that this node was permanently removed, or left out of a
     /// forced recovery.
     Forgotten(String),
-    /// The called node is stopped. Holds its last incarnation.
-    Stopped(u64),
+    /// The called node is stopped, and this was its last incarnation.
+    Stopped { incarnation: u64 },
 }
 
-impl From<Failure> for HandshakeError {
-    fn from(failure: Failure) -> Self {
+impl HandshakeError {
+    fn malformed(callee_name: &str, violation: Violation) -> Self {
+        Self::Refused(Refusal::malformed(callee_name, violation))
+    }
+}
+
+impl From<RpcFailure> for HandshakeError {
+    fn from(failure: RpcFailure) -> Self {
         Self::Failed(failure)
     }
 }
 
 impl From<Status> for HandshakeError {
     fn from(status: Status) -> Self {
-        Self::Failed(Failure::from(status))
+        Self::Failed(RpcFailure::from(status))
+    }
+}
+
+/// Why the handshake failed for the callee.
+enum AcceptError {
+    /// This node refuses the caller.
+    Refused(Refusal),
+    /// The caller refuses this node.
+    RefusedByCaller { caller_name: String, reason: String },
+    /// The caller has ended the stream.
+    Disconnected,
+}
+
+impl AcceptError {
+    fn unexpected_message(caller_name: &str) -> Self {
+        Self::Refused(Refusal::malformed(
+            caller_name,
+            Violation::UnexpectedMessage,
+        ))
+    }
+}
+
+impl From<Refusal> for AcceptError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
     }
 }
 
 /// Runs the callee's side of the handshake. Returns the caller if it has authenticated and is
 /// accepted. A refusal is logged and sent to the caller.
-pub(in crate::transport) async fn accept<Q: CallerMessage, A: CalleeMessage>(
-    shared: &Arc<Shared>,
-    purpose: Purpose,
-    meter: &Meter,
-    requests: &mut Streaming<Q>,
-    responses: &mpsc::Sender<Result<A, Status>>,
-) -> Option<Authenticated> {
-    let limit = Duration::from_millis(shared.options.handshake_ms);
-    let received = tokio::time::timeout(
-        limit,
-        authenticate_caller(shared, purpose, meter, requests, responses),
-    )
-    .await;
-    match received {
-        Ok(Some(Ok(proven))) => Some(proven),
-        Ok(Some(Err(refusal))) => {
-            let text = format!("node {:?} refuses a peer: {refusal}", shared.identity.name);
-            if !matches!(refusal, Refusal::Stopped(_)) {
-                shared.log_refusal(text.clone());
-            }
-            // Sending this status fails only if the caller has disconnected.
-            let status = match refusal {
-                Refusal::Forgotten(_) | Refusal::Behind(_) => Status::failed_precondition(text),
-                Refusal::Stopped(_) => Status::not_found(text),
-                _ => Status::permission_denied(text),
-            };
-            let _gone = responses.send(Err(status)).await;
-            None
-        }
-        Ok(None) => None,
-        Err(_elapsed) => {
-            let _gone = responses
-                .send(Err(Status::deadline_exceeded(
-                    "the handshake took too long",
-                )))
-                .await;
-            None
-        }
-    }
-}
-
-/// Exchanges hellos and proofs with the caller. Returns `None` if the caller has disconnected or
-/// refuses this node.
-async fn authenticate_caller<Q: CallerMessage, A: CalleeMessage>(
-    shared: &Arc<Shared>,
-    purpose: Purpose,
-    meter: &Meter,
-    requests: &mut Streaming<Q>,
-    responses: &mpsc::Sender<Result<A, Status>>,
-) -> Option<Result<Authenticated, Refusal>> {
-    let malformed = |name: &str| {
-        Some(Err(Refusal::Malformed(
-            name.to_owned(),
-            "unexpected handshake message",
-        )))
-    };
-    let Some(caller_handshake::Kind::Hello(hello)) = next(requests).await? else {
-        return malformed("the caller");
-    };
-    let (callee, answer) = match Callee::new(&shared.identity, purpose, hello, shared.as_ref()) {
-        Ok(both) => both,
-        Err(refusal) => return Some(Err(refusal)),
-    };
-    send(responses, callee_handshake::Kind::Hello(answer)).await?;
-    match next(requests).await? {
-        Some(caller_handshake::Kind::Proof(proof)) => {
-            let HandshakeDecision {
-                proven,
-                refused,
-                proof,
-            } = match callee.proof(&proof) {
-                Ok(decision) => decision,
-                Err(refusal) => return Some(Err(refusal)),
-            };
-            // Send the proof first: the caller only trusts a refusal from an authenticated node.
-            send(responses, callee_handshake::Kind::Proof(proof)).await?;
-            if purpose == Purpose::PeerLink {
-                shared.inbox().introduced(proven.introduction.clone());
-            }
-            let is_node = proven.node != 0;
-            let decision = match refused {
-                _ if is_node && shared.options.is_stopped => {
-                    Err(Refusal::Stopped(proven.name.clone()))
-                }
-                _ if shared.identity.membership.is_foreign(&proven.introduction) => {
-                    Err(Refusal::Foreign(proven.name.clone()))
-                }
-                Some(refusal) => Err(refusal),
-                None if is_node => check_relation(&shared.identity, &proven),
-                None => Ok(()),
-            };
-            if let Err(refusal) = decision {
-                return Some(Err(refusal));
-            }
-            // Lift the limits for unauthenticated connections first, because the caller may send a
-            // lot as soon as it is accepted.
-            meter.prove();
-            send(responses, callee_handshake::Kind::Accepted(true)).await?;
-            match next(requests).await? {
-                Some(caller_handshake::Kind::Accepted(true)) => Some(Ok(proven)),
-                Some(caller_handshake::Kind::Refused(reason)) => {
-                    refused_by(shared, &proven.name, &reason)
-                }
-                _ => malformed(&proven.name),
-            }
-        }
-        Some(caller_handshake::Kind::Refused(reason)) => {
-            refused_by(shared, callee.caller(), &reason)
-        }
-        Some(caller_handshake::Kind::Hello(_) | caller_handshake::Kind::Accepted(_)) | None => {
-            malformed(callee.caller())
-        }
-    }
-}
-
-/// Logs that the caller has refused this node.
-fn refused_by(
+pub(in crate::transport) async fn accept<Request: CallerMessage, Response: CalleeMessage>(
     shared: &Shared,
-    caller: &str,
-    reason: &str,
-) -> Option<Result<Authenticated, Refusal>> {
-    let reason: String = reason.chars().take(REASON_LEN_MAX).collect();
-    let own = &shared.identity.name;
-    shared.log_refusal(format!("{caller:?} refuses node {own:?}: {reason:?}"));
+    purpose: Purpose,
+    connection: &ConnectionState,
+    requests: &mut Streaming<Request>,
+    responses: &mpsc::Sender<Result<Response, Status>>,
+) -> Option<Authenticated> {
+    let handshake = authenticate_caller(shared, purpose, connection, requests, responses);
+    let outcome = tokio::time::timeout(shared.handshake_timeout(), handshake).await;
+
+    let status = match outcome {
+        Ok(Ok(caller)) => return Some(caller),
+        Ok(Err(AcceptError::Disconnected)) => return None,
+        Ok(Err(AcceptError::RefusedByCaller {
+            caller_name,
+            reason,
+        })) => {
+            log_refusal_by_caller(shared, &caller_name, &reason);
+            return None;
+        }
+        Ok(Err(AcceptError::Refused(refusal))) => report_refusal(shared, &refusal),
+        Err(_elapsed) => Status::deadline_exceeded("the handshake took too long"),
+    };
+    // Fails only if the caller has disconnected.
+    let _ = responses.send(Err(status)).await;
     None
 }
 
-/// Sends a handshake message to the caller. Returns `None` if the caller has disconnected.
-async fn send<A: CalleeMessage>(
-    responses: &mpsc::Sender<Result<A, Status>>,
-    kind: callee_handshake::Kind,
-) -> Option<()> {
-    let message = A::from_handshake(CalleeHandshake { kind: Some(kind) });
-    responses.send(Ok(message)).await.ok()
+/// Logs why this node refuses a caller, and returns the status that tells the caller. The caller
+/// interprets the status code in [`classify_refusal`].
+fn report_refusal(shared: &Shared, refusal: &Refusal) -> Status {
+    let text = format!("node {:?} refuses a peer: {refusal}", shared.identity.name);
+    // It is normal that peers keep calling a stopped node, so that is not logged.
+    if matches!(refusal, Refusal::Stopped(_)) {
+        return Status::not_found(text);
+    }
+
+    shared.log_refusal(text.clone());
+    if matches!(refusal, Refusal::Forgotten(_) | Refusal::OlderEpoch(_)) {
+        Status::failed_precondition(text)
+    } else {
+        Status::permission_denied(text)
+    }
 }
 
-/// Reads the caller's next handshake message. `None`: the stream has ended. `Some(None)`: another
-/// kind of message.
-async fn next<Q: CallerMessage>(
-    requests: &mut Streaming<Q>,
-) -> Option<Option<caller_handshake::Kind>> {
-    let request = requests.message().await.ok()??;
-    Some(
-        request
-            .into_handshake()
-            .and_then(|handshake| handshake.kind),
-    )
+fn log_refusal_by_caller(shared: &Shared, caller_name: &str, reason: &str) {
+    let reason: String = reason.chars().take(REASON_LEN_MAX).collect();
+    let our_name = &shared.identity.name;
+    shared.log_refusal(format!(
+        "{caller_name:?} refuses node {our_name:?}: {reason:?}"
+    ));
+}
+
+/// Exchanges hellos, proofs and acceptances with the caller, and returns who the caller is.
+async fn authenticate_caller<Request: CallerMessage, Response: CalleeMessage>(
+    shared: &Shared,
+    purpose: Purpose,
+    connection: &ConnectionState,
+    requests: &mut Streaming<Request>,
+    responses: &mpsc::Sender<Result<Response, Status>>,
+) -> Result<Authenticated, AcceptError> {
+    let Some(caller_handshake::Kind::Hello(hello)) = receive_from_caller(requests).await? else {
+        return Err(AcceptError::unexpected_message("the caller"));
+    };
+    let (callee, our_hello) = Callee::new(&shared.identity, purpose, hello, shared)?;
+    send_to_caller(responses, callee_handshake::Kind::Hello(our_hello)).await?;
+
+    let proof = match receive_from_caller(requests).await? {
+        Some(caller_handshake::Kind::Proof(proof)) => proof,
+        Some(caller_handshake::Kind::Refused(reason)) => {
+            let caller_name = callee.caller_name().to_owned();
+            return Err(AcceptError::RefusedByCaller {
+                caller_name,
+                reason,
+            });
+        }
+        _ => return Err(AcceptError::unexpected_message(callee.caller_name())),
+    };
+    let decision = callee.verify_proof(&proof)?;
+    // Send the proof first: the caller only trusts a refusal from an authenticated node.
+    send_to_caller(responses, callee_handshake::Kind::Proof(decision.proof)).await?;
+
+    let caller = decision.caller;
+    if purpose == Purpose::PeerLink {
+        shared.inbox().introduced(caller.introduction.clone());
+    }
+    admit_caller(shared, &caller, decision.deferred_refusal)?;
+    // Lift the limits for unauthenticated connections first, because the caller may send a lot as
+    // soon as it is accepted.
+    connection.mark_authenticated();
+    send_to_caller(responses, callee_handshake::Kind::Accepted(true)).await?;
+
+    match receive_from_caller(requests).await? {
+        Some(caller_handshake::Kind::Accepted(true)) => Ok(caller),
+        Some(caller_handshake::Kind::Refused(reason)) => Err(AcceptError::RefusedByCaller {
+            caller_name: caller.name,
+            reason,
+        }),
+        _ => Err(AcceptError::unexpected_message(&caller.name)),
+    }
+}
+
+/// Decides whether to accept a caller that has authenticated. `deferred_refusal` is what the check
+/// of its hello has found.
+fn admit_caller(
+    shared: &Shared,
+    caller: &Authenticated,
+    deferred_refusal: Option<Refusal>,
+) -> Result<(), Refusal> {
+    let is_node = caller.node != TOOL_NODE_ID;
+    if is_node && shared.options.is_stopped {
+        return Err(Refusal::Stopped(caller.name.clone()));
+    }
+    // This comes first, because a node of another cluster must not be told that it was removed.
+    if shared.identity.membership.is_foreign(&caller.introduction) {
+        return Err(Refusal::ForeignData(caller.name.clone()));
+    }
+    if let Some(refusal) = deferred_refusal {
+        return Err(refusal);
+    }
+    if is_node {
+        check_relation(&shared.identity, caller)?;
+    }
+    Ok(())
+}
+
+async fn send_to_caller<Response: CalleeMessage>(
+    responses: &mpsc::Sender<Result<Response, Status>>,
+    kind: callee_handshake::Kind,
+) -> Result<(), AcceptError> {
+    let message = Response::from_handshake(CalleeHandshake { kind: Some(kind) });
+    let outcome = responses.send(Ok(message)).await;
+    outcome.map_err(|_| AcceptError::Disconnected)
+}
+
+/// Reads the caller's next message. Returns `Ok(None)` if that is not a handshake message.
+async fn receive_from_caller<Request: CallerMessage>(
+    requests: &mut Streaming<Request>,
+) -> Result<Option<caller_handshake::Kind>, AcceptError> {
+    let Ok(Some(request)) = requests.message().await else {
+        return Err(AcceptError::Disconnected);
+    };
+    let handshake = request.into_handshake();
+    Ok(handshake.and_then(|handshake| handshake.kind))
 }
 
 /// Builds the message with the caller's hello, which opens the stream.
-pub(in crate::transport) fn first_message<Q: CallerMessage>(caller: &Caller) -> Q {
-    Q::from_handshake(CallerHandshake {
+pub(in crate::transport) fn first_message<Request: CallerMessage>(caller: &Caller) -> Request {
+    Request::from_handshake(CallerHandshake {
         kind: Some(caller_handshake::Kind::Hello(caller.hello())),
     })
 }
 
-/// Runs the caller's side of the handshake, after [`first_message`] was sent. `admit` decides
-/// whether to accept the authenticated callee.
-pub(in crate::transport) async fn call<Q: CallerMessage, A: CalleeMessage>(
+/// Runs the caller's side of the handshake, after [`first_message`] was sent, and returns who the
+/// callee is. `admit` decides whether to accept the authenticated callee.
+pub(in crate::transport) async fn call<Request: CallerMessage, Response: CalleeMessage>(
     caller: Caller,
-    requests: &mpsc::Sender<Q>,
-    responses: &mut Streaming<A>,
+    requests: &mpsc::Sender<Request>,
+    responses: &mut Streaming<Response>,
     admit: impl Fn(&Authenticated) -> Result<(), Refusal>,
 ) -> Result<Authenticated, HandshakeError> {
-    let malformed =
-        |name: &str, reason| HandshakeError::Refused(Refusal::Malformed(name.to_owned(), reason));
-    let Some(callee_handshake::Kind::Hello(theirs)) = next_response(responses).await? else {
-        return Err(malformed("the node", "it did not answer the hello"));
+    let Some(callee_handshake::Kind::Hello(hello)) = receive_from_callee(responses).await? else {
+        return Err(HandshakeError::malformed(
+            "the node",
+            Violation::MissingHello,
+        ));
     };
-    let (caller, proof) = match caller.answer(theirs) {
-        Ok(both) => both,
-        Err(refusal) => return Err(refuse(requests, responses, refusal).await),
+    let (caller, our_proof) = match caller.answer_hello(hello) {
+        Ok(answer) => answer,
+        Err(refusal) => return Err(refuse_callee(requests, responses, refusal).await),
     };
-    let proof = caller_handshake::Kind::Proof(proof);
-    let _gone = requests
-        .send(Q::from_handshake(CallerHandshake { kind: Some(proof) }))
-        .await;
-    let Some(callee_handshake::Kind::Proof(proof)) = next_response(responses).await? else {
-        return Err(malformed("the node", "it did not authenticate"));
+    send_to_callee(requests, caller_handshake::Kind::Proof(our_proof)).await;
+
+    let Some(callee_handshake::Kind::Proof(proof)) = receive_from_callee(responses).await? else {
+        return Err(HandshakeError::malformed(
+            "the node",
+            Violation::MissingProof,
+        ));
     };
-    let decision = caller.proof(&proof);
-    let proven = match decision.and_then(|proven| admit(&proven).map(|()| proven)) {
-        Ok(proven) => proven,
-        Err(refusal) => return Err(refuse(requests, responses, refusal).await),
+    let callee = match caller.verify_proof(&proof) {
+        Ok(callee) => callee,
+        Err(refusal) => return Err(refuse_callee(requests, responses, refusal).await),
     };
-    let accepted = next_response(responses)
-        .await
-        .map_err(|unopened| match unopened {
-            // The callee has authenticated, so its status can be trusted.
-            HandshakeError::Failed(failure) if failure.code == Some(Code::FailedPrecondition) => {
-                HandshakeError::Forgotten(failure.text)
-            }
-            HandshakeError::Failed(failure) if failure.code == Some(Code::NotFound) => {
-                HandshakeError::Stopped(proven.incarnation)
-            }
-            other => other,
-        });
-    match accepted? {
-        Some(callee_handshake::Kind::Accepted(true)) => {
-            let accepted = caller_handshake::Kind::Accepted(true);
-            let message = CallerHandshake {
-                kind: Some(accepted),
-            };
-            let _gone = requests.send(Q::from_handshake(message)).await;
-            Ok(proven)
+    if let Err(refusal) = admit(&callee) {
+        return Err(refuse_callee(requests, responses, refusal).await);
+    }
+
+    match receive_from_callee(responses).await {
+        Ok(Some(callee_handshake::Kind::Accepted(true))) => {}
+        Ok(_) => {
+            return Err(HandshakeError::malformed(
+                &callee.name,
+                Violation::MissingAcceptance,
+            ));
         }
-        _ => Err(malformed(&proven.name, "it did not accept the proof")),
+        Err(failure) => return Err(classify_refusal(&callee, failure)),
+    }
+    send_to_callee(requests, caller_handshake::Kind::Accepted(true)).await;
+    Ok(callee)
+}
+
+/// Interprets the status with which a callee has ended the stream. The callee must have
+/// authenticated, because only then can its status be trusted.
+fn classify_refusal(callee: &Authenticated, failure: RpcFailure) -> HandshakeError {
+    match failure.code {
+        Some(Code::FailedPrecondition) => HandshakeError::Forgotten(failure.text),
+        Some(Code::NotFound) => HandshakeError::Stopped {
+            incarnation: callee.incarnation,
+        },
+        _ => HandshakeError::Failed(failure),
     }
 }
 
-/// Tells the callee why it is refused.
-async fn refuse<Q: CallerMessage, A: CalleeMessage>(
-    requests: &mpsc::Sender<Q>,
-    responses: &mut Streaming<A>,
+/// Tells the callee why it is refused, and returns the refusal as the handshake's error.
+async fn refuse_callee<Request: CallerMessage, Response: CalleeMessage>(
+    requests: &mpsc::Sender<Request>,
+    responses: &mut Streaming<Response>,
     refusal: Refusal,
 ) -> HandshakeError {
-    let refused = CallerHandshake {
-        kind: Some(caller_handshake::Kind::Refused(refusal.to_string())),
-    };
-    let _gone = requests.send(Q::from_handshake(refused)).await;
+    let reason = refusal.to_string();
+    send_to_callee(requests, caller_handshake::Kind::Refused(reason)).await;
     // Wait until the callee ends the stream, which shows that it has read why it was refused.
     while let Ok(Some(_)) = responses.message().await {}
     HandshakeError::Refused(refusal)
 }
 
-async fn next_response<A: CalleeMessage>(
-    responses: &mut Streaming<A>,
-) -> Result<Option<callee_handshake::Kind>, HandshakeError> {
-    match responses.message().await? {
-        Some(response) => Ok(response
-            .into_handshake()
-            .and_then(|handshake| handshake.kind)),
-        None => Err(HandshakeError::Failed(Failure {
-            text: "the stream ended within the handshake".to_owned(),
-            code: None,
-            io: None,
-        })),
-    }
+/// Sends a handshake message to the callee. Ignores a broken stream, because the next read reports
+/// it.
+async fn send_to_callee<Request: CallerMessage>(
+    requests: &mpsc::Sender<Request>,
+    kind: caller_handshake::Kind,
+) {
+    let message = Request::from_handshake(CallerHandshake { kind: Some(kind) });
+    let _ = requests.send(message).await;
+}
+
+/// Reads the callee's next message. Returns `Ok(None)` if that is not a handshake message.
+async fn receive_from_callee<Response: CalleeMessage>(
+    responses: &mut Streaming<Response>,
+) -> Result<Option<callee_handshake::Kind>, RpcFailure> {
+    let Some(response) = responses.message().await? else {
+        return Err(RpcFailure::local("the stream ended within the handshake"));
+    };
+    let handshake = response.into_handshake();
+    Ok(handshake.and_then(|handshake| handshake.kind))
 }

@@ -49,14 +49,14 @@ impl PeerRegistry for Three {
 }
 
 fn both(caller: &Identity, callee: &Identity) -> Result<(Authenticated, Authenticated), Refusal> {
-    let from = Caller::node(caller, Purpose::PeerLink, &callee.name, callee.node);
+    let from = Caller::for_node(caller, Purpose::PeerLink, &callee.name, callee.node);
     let (at, answer) = Callee::new(callee, Purpose::PeerLink, from.hello(), &Three)?;
-    let (from, proof) = from.answer(answer)?;
-    let decision = at.proof(&proof)?;
-    let called = from.proof(&decision.proof)?;
-    match decision.refused {
+    let (from, proof) = from.answer_hello(answer)?;
+    let decision = at.verify_proof(&proof)?;
+    let called = from.verify_proof(&decision.proof)?;
+    match decision.deferred_refusal {
         Some(refusal) => Err(refusal),
-        None => Ok((decision.proven, called)),
+        None => Ok((decision.caller, called)),
     }
 }
 
@@ -126,12 +126,12 @@ fn refusals_name_the_other_end() {
 fn a_caller_that_cannot_prove_itself_is_refused() {
     let n1 = identity("n1", 1, "other");
     let n2 = identity("n2", 2, "s");
-    let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
+    let from = Caller::for_node(&n1, Purpose::PeerLink, "n2", 2);
     let ours = from.ours.clone();
     let (at, answer) =
         Callee::new(&n2, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
-    let theirs = Signed::decode(answer, "n2").expect("a hello");
-    let more = Signed::new(Hello {
+    let theirs = EncodedHello::decode(answer, "n2").expect("a hello");
+    let more = EncodedHello::new(Hello {
         lists_you: Some(true),
         ..ours.hello.clone()
     });
@@ -150,13 +150,16 @@ fn a_caller_that_cannot_prove_itself_is_refused() {
             secret: at.secret.clone(),
             ours: at.ours.clone(),
             theirs: at.theirs.clone(),
-            refused: at.refused.clone(),
+            deferred_refusal: at.deferred_refusal.clone(),
             ..at
         };
-        assert_eq!(again.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
+        assert_eq!(
+            again.verify_proof(&proof),
+            Err(Refusal::WrongSecret("n1".to_owned()))
+        );
     }
     assert!(
-        at.proof(&prove(
+        at.verify_proof(&prove(
             &n2.secret,
             Role::Caller,
             Purpose::PeerLink,
@@ -173,13 +176,19 @@ fn a_forgotten_node_is_told_only_after_it_has_authenticated() {
     let old = identity("n4", 4, "s");
     assert_eq!(both(&old, &n2), Err(Refusal::Forgotten("n4".to_owned())));
     let stranger = identity("n4", 4, "guess");
-    assert_eq!(both(&stranger, &n2), Err(Refusal::Secret("n4".to_owned())));
+    assert_eq!(
+        both(&stranger, &n2),
+        Err(Refusal::WrongSecret("n4".to_owned()))
+    );
     // With a new data directory, n4 counts as a new, unknown node.
     let new = Identity {
         data_dir_id: 6,
         ..identity("n4", 4, "s")
     };
-    assert_eq!(both(&new, &n2), Err(Refusal::Unknown("n4".to_owned(), 4)));
+    assert_eq!(
+        both(&new, &n2),
+        Err(Refusal::UnknownNode("n4".to_owned(), 4))
+    );
 }
 
 #[test]
@@ -199,20 +208,28 @@ fn a_node_without_the_agreed_version_is_refused() {
     let next = version::NEXT.into();
     assert_eq!(
         both(&old, &n2),
-        Err(Refusal::TooOld("n1".to_owned(), first, next))
+        Err(Refusal::TooOld {
+            name: "n1".to_owned(),
+            their_max: first,
+            our_min: next
+        })
     );
     assert_eq!(
         both(&n2, &old),
-        Err(Refusal::TooNew("n2".to_owned(), next, first))
+        Err(Refusal::TooNew {
+            name: "n2".to_owned(),
+            their_min: next,
+            our_max: first
+        })
     );
     // The older release's tool goes on working.
-    let from = Caller::tool("burrow", n2.secret.clone());
+    let from = Caller::for_tool("burrow", n2.secret.clone());
     let (at, answer) =
         Callee::new(&n2, Purpose::Admin, from.hello(), &Three).expect("a good hello");
-    let (_, proof) = from.answer(answer).expect("a good hello");
+    let (_, proof) = from.answer_hello(answer).expect("a good hello");
     assert!(
-        at.proof(&proof)
-            .is_ok_and(|decision| decision.refused.is_none())
+        at.verify_proof(&proof)
+            .is_ok_and(|decision| decision.deferred_refusal.is_none())
     );
 }
 
@@ -221,82 +238,99 @@ fn a_callee_in_the_middle_is_refused() {
     let n1 = identity("n1", 1, "s");
     let n2 = identity("n2", 2, "s");
     let n3 = identity("n3", 3, "s");
-    let secret = || Err(Refusal::Secret("n2".to_owned()));
+    let secret = || Err(Refusal::WrongSecret("n2".to_owned()));
     // The attacker answers by itself, and has to guess the secret.
     let mallory = identity("n2", 2, "guess");
-    let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
+    let from = Caller::for_node(&n1, Purpose::PeerLink, "n2", 2);
     let (at, answer) =
         Callee::new(&mallory, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
-    let (from, proof) = from.answer(answer).expect("a good hello");
-    assert_eq!(at.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
+    let (from, proof) = from.answer_hello(answer).expect("a good hello");
+    assert_eq!(
+        at.verify_proof(&proof),
+        Err(Refusal::WrongSecret("n1".to_owned()))
+    );
     // The attacker reflects the caller's proof.
-    assert_eq!(from.proof(&proof), secret());
+    assert_eq!(from.verify_proof(&proof), secret());
     // The attacker relays the caller's hello to another node, and that node's hello back to the
     // caller.
-    let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
+    let from = Caller::for_node(&n1, Purpose::PeerLink, "n2", 2);
     let (_, answer) =
         Callee::new(&n3, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
     assert_eq!(
-        from.answer(answer).map(drop),
-        Err(Refusal::Other("n2".to_owned(), "n3".to_owned(), 3))
+        from.answer_hello(answer).map(drop),
+        Err(Refusal::WrongNode {
+            expected_name: "n2".to_owned(),
+            name: "n3".to_owned(),
+            node: 3
+        })
     );
     // The attacker relays the hellos and changes the callee's name on the way: the callee does not
     // accept the proof.
-    let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
+    let from = Caller::for_node(&n1, Purpose::PeerLink, "n2", 2);
     let (at, answer) =
         Callee::new(&n3, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
     let answer = changed(&answer, |hello| {
         "n2".clone_into(&mut hello.name);
         hello.node = 2;
     });
-    let (_, proof) = from.answer(answer).expect("it looks like n2");
-    assert_eq!(at.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
+    let (_, proof) = from.answer_hello(answer).expect("it looks like n2");
+    assert_eq!(
+        at.verify_proof(&proof),
+        Err(Refusal::WrongSecret("n1".to_owned()))
+    );
     // The attacker tampers with the real n2's hello, for example with its view of the cluster.
-    let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
+    let from = Caller::for_node(&n1, Purpose::PeerLink, "n2", 2);
     let (at, answer) =
         Callee::new(&n2, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
     let answer = changed(&answer, |hello| hello.lists_you = Some(false));
-    let (_, proof) = from.answer(answer).expect("a good hello");
-    assert_eq!(at.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
+    let (_, proof) = from.answer_hello(answer).expect("a good hello");
+    assert_eq!(
+        at.verify_proof(&proof),
+        Err(Refusal::WrongSecret("n1".to_owned()))
+    );
     // The attacker replays what the real n2 has said in an earlier handshake.
-    let earlier = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
+    let earlier = Caller::for_node(&n1, Purpose::PeerLink, "n2", 2);
     let (at, answer) =
         Callee::new(&n2, Purpose::PeerLink, earlier.hello(), &Three).expect("a good hello");
-    let (_, proof) = earlier.answer(answer.clone()).expect("a good hello");
-    let decision = at.proof(&proof).expect("the same secret");
-    let (from, _) = Caller::node(&n1, Purpose::PeerLink, "n2", 2)
-        .answer(answer)
+    let (_, proof) = earlier.answer_hello(answer.clone()).expect("a good hello");
+    let decision = at.verify_proof(&proof).expect("the same secret");
+    let (from, _) = Caller::for_node(&n1, Purpose::PeerLink, "n2", 2)
+        .answer_hello(answer)
         .expect("a good hello");
-    assert_eq!(from.proof(&decision.proof), secret());
+    assert_eq!(from.verify_proof(&decision.proof), secret());
 }
 
 #[test]
 fn a_tool_may_make_admin_calls_but_open_no_other_stream() {
     let n2 = identity("n2", 2, "s");
-    let tool = Caller::tool("burrow", Secret::new(&b"s"[..]));
+    let tool = Caller::for_tool("burrow", Secret::new(&b"s"[..]));
     let (at, answer) = Callee::new(&n2, Purpose::Admin, tool.hello(), &Three).expect("a tool");
-    let (tool, proof) = tool.answer(answer).expect("the cluster's node");
-    let decision = at.proof(&proof).expect("proven");
-    assert_eq!(decision.proven.name, TOOL);
-    assert_eq!(tool.proof(&decision.proof).expect("proven").name, "n2");
+    let (tool, proof) = tool.answer_hello(answer).expect("the cluster's node");
+    let decision = at.verify_proof(&proof).expect("proven");
+    assert_eq!(decision.caller.name, TOOL_NAME);
+    assert_eq!(
+        tool.verify_proof(&decision.proof).expect("proven").name,
+        "n2"
+    );
     for purpose in [Purpose::PeerLink, Purpose::Snapshot] {
-        let hello = Caller::tool("burrow", Secret::new(&b"s"[..])).hello();
+        let hello = Caller::for_tool("burrow", Secret::new(&b"s"[..])).hello();
         let refusal = Callee::new(&n2, purpose, hello, &Three).expect_err("not for tools");
-        assert_eq!(refusal, Refusal::Unknown(TOOL.to_owned(), 0));
+        assert_eq!(refusal, Refusal::UnknownNode(TOOL_NAME.to_owned(), 0));
     }
 }
 
 #[test]
 fn malformed_hellos_are_refused() {
     let n2 = identity("n2", 2, "s");
-    let good = Caller::node(&identity("n1", 1, "s"), Purpose::PeerLink, "n2", 2).hello();
+    let good = Caller::for_node(&identity("n1", 1, "s"), Purpose::PeerLink, "n2", 2).hello();
     let check = |hello: Bytes, text: &str| {
         let refusal = Callee::new(&n2, Purpose::PeerLink, hello, &Three).expect_err(text);
         assert_eq!(refusal.to_string(), text);
     };
     check(
         changed(&good, |hello| {
-            (hello.version_min, hello.version_max) = (7, 8)
+            hello.version_min = 7;
+            hello.version_max = 8;
         }),
         &format!(
             "\"n1\" is of a newer release: it needs formats of version 7, and this one supports up \
@@ -305,7 +339,7 @@ fn malformed_hellos_are_refused() {
     );
     check(
         changed(&good, |hello| {
-            hello.challenge = Bytes::from_static(b"short")
+            hello.challenge = Bytes::from_static(b"short");
         }),
         "\"n1\" broke the handshake: a challenge of the wrong length",
     );
@@ -340,14 +374,16 @@ fn an_authenticated_non_member_exchanges_membership_views() {
     // n1 has lost its disk, and does not know the caller.
     let empty = identity("n1", 1, "s");
     let member = of("id", 7, &[1, 9], identity("n9", 9, "s"));
-    let from = Caller::node(&member, Purpose::PeerLink, "n1", 1);
+    let from = Caller::for_node(&member, Purpose::PeerLink, "n1", 1);
     let (at, answer) =
         Callee::new(&empty, Purpose::PeerLink, from.hello(), &Three).expect("it may prove itself");
-    let (_, proof) = from.answer(answer).expect("a good hello");
+    let (_, proof) = from.answer_hello(answer).expect("a good hello");
     let HandshakeDecision {
-        proven, refused, ..
-    } = at.proof(&proof).expect("same secret");
-    assert_eq!(refused, Some(Refusal::Unknown("n9".to_owned(), 9)));
+        caller: proven,
+        deferred_refusal: refused,
+        ..
+    } = at.verify_proof(&proof).expect("same secret");
+    assert_eq!(refused, Some(Refusal::UnknownNode("n9".to_owned(), 9)));
     let said = Introduction {
         node: 9,
         name: "n9".to_owned(),
@@ -363,12 +399,12 @@ fn an_authenticated_non_member_exchanges_membership_views() {
     assert_eq!(proven.introduction, said);
     // n1 calls a node that does not list it as a member.
     let other = of("id", 0, &[2, 3], identity("n2", 2, "s"));
-    let from = Caller::node(&empty, Purpose::PeerLink, "n2", 2);
+    let from = Caller::for_node(&empty, Purpose::PeerLink, "n2", 2);
     let (at, answer) =
         Callee::new(&other, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
-    let (from, proof) = from.answer(answer).expect("a good hello");
-    let decision = at.proof(&proof).expect("same secret");
-    let proven = from.proof(&decision.proof).expect("same secret");
+    let (from, proof) = from.answer_hello(answer).expect("a good hello");
+    let decision = at.verify_proof(&proof).expect("same secret");
+    let proven = from.verify_proof(&decision.proof).expect("same secret");
     assert_eq!(
         (
             proven.introduction.lists_us,
@@ -394,15 +430,15 @@ fn another_cluster_id_or_recovery_epoch_is_refused() {
     for (n1, side) in [
         (
             of("id", 0, &[], identity("n1", 1, "s")),
-            Err(Refusal::Behind("n1".to_owned())),
+            Err(Refusal::OlderEpoch("n1".to_owned())),
         ),
         (
             of("id", 6, &[], identity("n1", 1, "s")),
-            Err(Refusal::Ahead("n1".to_owned())),
+            Err(Refusal::NewerEpoch("n1".to_owned())),
         ),
         (
             of("no", 5, &[], identity("n1", 1, "s")),
-            Err(Refusal::Foreign("n1".to_owned())),
+            Err(Refusal::ForeignData("n1".to_owned())),
         ),
         (of("id", 5, &[], identity("n1", 1, "s")), Ok(())),
     ] {

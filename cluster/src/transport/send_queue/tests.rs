@@ -1,12 +1,14 @@
 //! Tests of the send queue: limits, resets and fragmentation.
 
+use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
 use crate::transport::dictionary::Dictionary;
+use crate::transport::reassembly::{InvalidFragment, Reassembler};
 
-fn new_queue(bytes_max: usize, len_max: usize) -> Queue {
-    Queue::new(bytes_max, len_max, |_| Vec::new())
+fn new_queue(bytes_max: usize, len_max: usize) -> SendQueue {
+    SendQueue::new(bytes_max, len_max, |_| Vec::new())
 }
 
 fn envelope(to: u64, len: usize) -> Envelope {
@@ -17,8 +19,8 @@ fn envelope(to: u64, len: usize) -> Envelope {
     }
 }
 
-fn take(queue: &Queue, token: &StreamToken) -> Option<Batch> {
-    match queue.poll_take(token, Waker::noop()) {
+fn take(queue: &SendQueue, token: &StreamToken) -> Option<Batch> {
+    match queue.poll_batch(token, Waker::noop()) {
         Poll::Ready(batch) => batch,
         Poll::Pending => None,
     }
@@ -88,7 +90,7 @@ fn long_deliveries_leave_room_for_replication_and_for_short_events() {
     queue
         .push(envelope(1, BATCH_LEN))
         .expect("it is no delivery");
-    let writable = [(); 3].map(|()| take(&queue, &token).expect("a batch").writable);
+    let writable = [(); 3].map(|()| take(&queue, &token).expect("a batch").is_writable_again);
     assert_eq!(writable, [false, false, true]);
     assert_eq!(fill(), 3);
     queue.reset();
@@ -105,7 +107,7 @@ fn writable_is_reported_once_after_a_refusal() {
         to += 1;
     }
     let told: Vec<bool> = std::iter::from_fn(|| take(&queue, &token))
-        .map(|batch| batch.writable)
+        .map(|batch| batch.is_writable_again)
         .collect();
     assert_eq!(told.iter().filter(|told| **told).count(), 1, "{told:?}");
     assert!(!told[0], "half must have gone first");
@@ -118,11 +120,11 @@ fn a_reset_empties_the_queue_and_invalidates_the_token() {
     queue.push(envelope(1, 10)).expect("room");
     queue.reset();
     assert!(matches!(
-        queue.poll_take(&token, Waker::noop()),
+        queue.poll_batch(&token, Waker::noop()),
         Poll::Ready(None)
     ));
     queue.push(envelope(2, 10)).expect("room");
-    assert!(!queue.end(&token), "it has ended already");
+    assert!(!queue.is_current(&token), "it has ended already");
     let token = queue.open();
     let batch = take(&queue, &token).expect("what came after the reset");
     assert_eq!(
@@ -133,7 +135,8 @@ fn a_reset_empties_the_queue_and_invalidates_the_token() {
             .collect::<Vec<_>>(),
         [2]
     );
-    assert!(queue.end(&token));
+    assert!(queue.is_current(&token));
+    queue.reset();
     assert_eq!(queue.counters().resets, 2);
 }
 
@@ -149,11 +152,11 @@ async fn waits<T>(future: &mut (impl Future<Output = T> + Unpin)) -> bool {
 async fn a_replaced_stream_does_not_take_the_new_ones_wake_up() {
     let queue = Arc::new(new_queue(1_000, 10));
     let old = queue.open();
-    let mut left_behind = Box::pin(queue.take(&old));
+    let mut left_behind = Box::pin(queue.next_batch(&old));
     assert!(waits(&mut left_behind).await);
     queue.reset();
     let token = queue.open();
-    let mut current = Box::pin(queue.take(&token));
+    let mut current = Box::pin(queue.next_batch(&token));
     assert!(waits(&mut current).await);
     queue.push(envelope(1, 1)).expect("room");
     let batch = current.await.expect("the life goes on");
@@ -191,7 +194,7 @@ fn payloads_of_any_length_arrive_whole_in_batches_that_are_bounded() {
             .sum();
         assert!(bytes <= BATCH_LEN + EXPRESS_BYTES_MAX, "{bytes}");
         for piece in batch.envelopes {
-            arrived.extend(reassembler.join(piece).expect("pieces in order"));
+            arrived.extend(reassembler.push(piece).expect("pieces in order"));
         }
     }
     let sent: Vec<Envelope> = lens.iter().map(|len| envelope(1, *len)).collect();
@@ -207,7 +210,7 @@ fn a_short_envelope_overtakes_other_flows_but_not_its_own() {
     let mut reassembler = Reassembler::default();
     let mut arriving = || -> Vec<(Port, u64, usize)> {
         let pieces = take(&queue, &token).expect("a batch").envelopes.into_iter();
-        let whole = pieces.filter_map(|piece| reassembler.join(piece).expect("pieces in order"));
+        let whole = pieces.filter_map(|piece| reassembler.push(piece).expect("pieces in order"));
         whole.map(|it| (it.port, it.to, it.payload.len())).collect()
     };
     let push = |(port, to, len)| {
@@ -301,9 +304,9 @@ fn inconsistent_fragments_are_refused() {
         let mut reassembler = Reassembler::default();
         let (last, before) = pieces.split_last().expect("some pieces");
         for piece in before {
-            assert_eq!(reassembler.join(piece.clone()), Ok(None));
+            assert_eq!(reassembler.push(piece.clone()), Ok(None));
         }
-        assert_eq!(reassembler.join(last.clone()), Err(InvalidFragment));
+        assert_eq!(reassembler.push(last.clone()), Err(InvalidFragment));
     };
     check(&[piece(1, 10, PAYLOAD_LEN_MAX as u64)]);
     check(&[piece(1, 10, u64::MAX)]);
@@ -323,7 +326,7 @@ fn a_received_payload_does_not_keep_the_receive_buffer() {
         payload: buffer.slice(1..),
         ..wire::Envelope::default()
     };
-    let received = Reassembler::default().join(piece).expect("a valid piece");
+    let received = Reassembler::default().push(piece).expect("a valid piece");
     assert_eq!(
         received.as_ref().map(|envelope| &envelope.payload[..]),
         Some(&buffer[1..])
@@ -340,7 +343,7 @@ proptest! {
         margins in prop::collection::vec(prop_oneof![0..3_usize, 0..2 * BATCH_LEN], 1..5),
     ) {
         // A payload is a margin of `to` bytes and the body, twice.
-        let queue = Queue::new(64 << 20, 65_536, |envelope| {
+        let queue = SendQueue::new(64 << 20, 65_536, |envelope| {
             let margin = envelope.to as usize;
             let half = envelope.payload.len() / 2;
             vec![margin..half, half + margin..2 * half]
@@ -365,7 +368,7 @@ proptest! {
                 carried += batch.iter().map(|piece| piece.payload.len()).sum::<usize>();
                 prop_assert_eq!(receiver.expand(&mut batch), Ok(()));
                 for piece in batch {
-                    arrived = reassembler.join(piece).expect("pieces in order");
+                    arrived = reassembler.push(piece).expect("pieces in order");
                 }
             }
         }

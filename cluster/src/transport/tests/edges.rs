@@ -233,7 +233,7 @@ fn envelopes_without_a_handshake_are_not_delivered() {
             .into_inner();
         responses.message().await.expect_err("refused")
     });
-    assert!(grpc::Failure::from(status).is_refusal());
+    assert!(failure::RpcFailure::from(status).is_refusal());
     assert_eq!(*r1.seen.lock().expect("no panic"), []);
 }
 

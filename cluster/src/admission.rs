@@ -8,16 +8,17 @@
 //! listener's backlog and none of them fails. That grace period is suspended during a flood, which
 //! would otherwise keep the backlog full.
 //!
-//! In a wave of honest clients, logins can take longer than that. So each login that succeeds
-//! protects the connections that have waited about as long as it has, except those of an address
-//! that holds many slots and has no login to show.
+//! In a wave of honest clients, logins can take longer than the grace period. So each login that
+//! succeeds protects the connections that have waited about as long as it has. This does not apply
+//! to an address that holds many slots and has had no successful login.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
 
@@ -25,45 +26,69 @@ use tokio::time::{Instant, timeout};
 const GRACE: Duration = Duration::from_secs(1);
 /// A flood is over when no connection was evicted for this long.
 const FLOOD_ENDS_AFTER: Duration = Duration::from_secs(3);
-/// An address with more than this part of the slots, and without a login, is taken for the source
-/// of a flood.
-const MODEST_SHARE: usize = 64;
+/// An address is suspected of flooding if it has had no successful login, and holds more slots than
+/// their total divided by this number.
+const FLOOD_SHARE_DIVISOR: usize = 64;
 /// How often a waiting connection tries to evict another one.
-const RETRY: Duration = Duration::from_millis(20);
+const EVICTION_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// The bits of an IPv6 address that name its /64 network.
+const IPV6_NETWORK_MASK: u128 = u128::MAX << 64;
 
-/// The unauthenticated connections of one service. Clones share them.
+/// Limits the unauthenticated connections of one service. Clones share the limit.
 #[derive(Clone, Debug)]
 pub struct Admission {
-    max: usize,
-    /// An evicted connection keeps its permit until its ticket is dropped, so the limit holds for
-    /// open sockets.
+    slot_count: usize,
+    /// One permit for each slot. An evicted connection keeps its permit until its ticket is
+    /// dropped, so the limit holds for open sockets.
     permits: Arc<Semaphore>,
     state: Arc<Mutex<State>>,
 }
 
+/// The connections that can be evicted, and what decides whether one is.
 #[derive(Debug, Default)]
 struct State {
+    /// The number for the next connection. Numbers give the order of arrival.
     next_number: u64,
-    /// The unauthenticated connections, by source address. None has no connection.
+    /// The unauthenticated connections, by source address. Each source has at least one.
     sources: BTreeMap<IpAddr, Source>,
-    /// The latest time of a login plus twice its duration. A connection is safe while it is younger
-    /// than the time left.
-    patience_ends: Option<Instant>,
-    /// The number of evictions in a row, and the time of the last one.
-    evictions: Option<(usize, Instant)>,
+    /// Until when successful logins protect waiting connections: the maximum, over all logins, of
+    /// a login's end plus twice its duration. A connection is protected while its age is less than
+    /// the time left.
+    protection_ends: Option<Instant>,
+    eviction_streak: Option<EvictionStreak>,
 }
 
+/// The unauthenticated connections from one source address.
 #[derive(Debug, Default)]
 struct Source {
-    /// In the order of arrival.
-    connections: BTreeMap<u64, Admitted>,
+    /// The connections by their number, and thus in the order of arrival.
+    connections: BTreeMap<u64, Connection>,
+    /// Whether another connection from this address has logged in meanwhile.
     has_logged_in: bool,
 }
 
+/// A connection that was admitted and has not logged in yet.
 #[derive(Debug)]
-struct Admitted {
-    since: Instant,
+struct Connection {
+    admitted_at: Instant,
     evict_tx: oneshot::Sender<()>,
+}
+
+/// Evictions that followed each other within [`FLOOD_ENDS_AFTER`].
+#[derive(Clone, Copy, Debug)]
+struct EvictionStreak {
+    count: usize,
+    last_at: Instant,
+}
+
+/// The connection that is evicted next, unless something protects it.
+struct EvictionCandidate {
+    source: IpAddr,
+    number: u64,
+    admitted_at: Instant,
+    /// The number of unauthenticated connections from `source`.
+    source_connection_count: usize,
+    source_has_logged_in: bool,
 }
 
 /// Counts a connection as unauthenticated. Its owner drops it after the authentication, or with the
@@ -76,44 +101,32 @@ pub struct Ticket {
     _permit: OwnedSemaphorePermit,
 }
 
-/// Completes with `Ok` if the connection must be closed, and with `Err` once its [`Ticket`] is
-/// dropped.
+/// A future that completes with `Ok` if the connection must be closed, and with `Err` once it has
+/// logged in or its [`Ticket`] is dropped.
 pub type Eviction = oneshot::Receiver<()>;
 
 impl Admission {
-    /// Admits at most `max` connections at a time.
-    pub fn new(max: usize) -> Self {
+    /// Creates an admission control that admits at most `slot_count` connections at a time.
+    pub fn new(slot_count: usize) -> Self {
         Self {
-            max,
-            permits: Arc::new(Semaphore::new(max)),
+            slot_count,
+            permits: Arc::new(Semaphore::new(slot_count)),
             state: Arc::default(),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits until there is room for a connection from `peer`, and evicts another one if necessary.
     pub async fn admit(&self, peer: IpAddr) -> (Ticket, Eviction) {
-        let permit = loop {
-            if self.permits.available_permits() == 0 {
-                self.state().evict(self.max, Instant::now());
-            }
-            if let Ok(permit) = timeout(RETRY, Arc::clone(&self.permits).acquire_owned()).await {
-                break permit.expect("the semaphore is never closed");
-            }
-        };
+        let permit = self.acquire_slot().await;
+
         let source = source_of(peer);
-        let since = Instant::now();
         let (evict_tx, eviction) = oneshot::channel();
-        let mut state = self.state();
-        let number = state.next_number;
-        state.next_number += 1;
-        let of_source = state.sources.entry(source).or_default();
-        of_source
-            .connections
-            .insert(number, Admitted { since, evict_tx });
+        let connection = Connection {
+            admitted_at: Instant::now(),
+            evict_tx,
+        };
+        let number = self.state.lock().insert(source, connection);
+
         let ticket = Ticket {
             admission: self.clone(),
             source,
@@ -122,98 +135,163 @@ impl Admission {
         };
         (ticket, eviction)
     }
+
+    /// Waits for a free slot. While there is none, keeps trying to evict a connection.
+    async fn acquire_slot(&self) -> OwnedSemaphorePermit {
+        loop {
+            if self.permits.available_permits() == 0 {
+                self.state.lock().evict(self.slot_count, Instant::now());
+            }
+            let acquisition = Arc::clone(&self.permits).acquire_owned();
+            if let Ok(permit) = timeout(EVICTION_RETRY_INTERVAL, acquisition).await {
+                return permit.expect("the semaphore is never closed");
+            }
+        }
+    }
 }
 
-/// The address under which a peer is counted: for IPv6 its /64 network, because one host can use
-/// all of it.
+/// Returns the address under which a peer is counted. For IPv6 that is its /64 network, because one
+/// host can use all of it.
 pub fn source_of(peer: IpAddr) -> IpAddr {
     match peer.to_canonical() {
-        IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
-        peer @ IpAddr::V4(_) => peer,
+        IpAddr::V4(address) => IpAddr::V4(address),
+        IpAddr::V6(address) => {
+            let network = address.to_bits() & IPV6_NETWORK_MASK;
+            IpAddr::V6(Ipv6Addr::from_bits(network))
+        }
     }
 }
 
 impl State {
-    /// Evicts one connection, if possible. `max` evictions in a row count as a flood.
-    fn evict(&mut self, max: usize, now: Instant) {
-        let oldest = self.sources.iter().filter_map(
-            |(
-                source,
-                Source {
-                    connections,
-                    has_logged_in,
-                },
-            )| {
-                let (number, admitted) = connections.first_key_value()?;
-                Some((
-                    connections.len(),
-                    Reverse(*number),
-                    *source,
-                    admitted.since,
-                    *has_logged_in,
-                ))
-            },
-        );
-        let Some((count, Reverse(number), source, since, has_logged_in)) = oldest.max() else {
+    /// Adds a connection from `source`, and returns its number.
+    fn insert(&mut self, source: IpAddr, connection: Connection) -> u64 {
+        let number = self.next_number;
+        self.next_number += 1;
+        let connections = &mut self.sources.entry(source).or_default().connections;
+        connections.insert(number, connection);
+        number
+    }
+
+    /// Evicts the oldest connection of the address with the most connections, unless recent logins
+    /// or its grace period protect it.
+    fn evict(&mut self, slot_count: usize, now: Instant) {
+        let Some(candidate) = self.eviction_candidate() else {
             return;
         };
-        let is_in_time = self
-            .patience_ends
-            .is_some_and(|end| now.duration_since(since) < end.duration_since(now));
-        if is_in_time && (has_logged_in || count <= max / MODEST_SHARE) {
+        if self.is_protected_by_logins(&candidate, slot_count, now) {
             return;
         }
-        let recent = self
-            .evictions
-            .filter(|(_, last)| now < *last + FLOOD_ENDS_AFTER);
-        let evictions = recent.map_or(0, |(evictions, _)| evictions);
-        if evictions < max && now < since + GRACE {
+
+        // As many evictions in a row as there are slots count as a flood.
+        let recent_evictions = self.recent_evictions(now);
+        let is_flood = recent_evictions >= slot_count;
+        let is_in_grace_period = now < candidate.admitted_at + GRACE;
+        if is_in_grace_period && !is_flood {
             return;
         }
-        if evictions == 0 {
-            tracing::warn!(%source, count, max, "too many unauthenticated connections: the oldest are closed");
+
+        if recent_evictions == 0 {
+            tracing::warn!(
+                source = %candidate.source,
+                count = candidate.source_connection_count,
+                max = slot_count,
+                "too many unauthenticated connections: the oldest are closed"
+            );
         }
-        self.evictions = Some((evictions + 1, now));
-        if let Some(evicted) = self.remove(source, number) {
+        self.eviction_streak = Some(EvictionStreak {
+            count: recent_evictions + 1,
+            last_at: now,
+        });
+        if let Some(connection) = self.remove(candidate.source, candidate.number) {
             // Ignore a failed send: the evicted connection is then closing anyway.
-            let _ = evicted.evict_tx.send(());
+            let _ = connection.evict_tx.send(());
         }
     }
 
-    fn note_login(&mut self, source: IpAddr, number: u64, now: Instant) {
-        if let Some(source) = self.sources.get_mut(&source)
-            && let Some(admitted) = source.connections.get(&number)
-        {
-            source.has_logged_in = true;
-            self.patience_ends = self
-                .patience_ends
-                .max(Some(now + 2 * now.duration_since(admitted.since)));
+    /// Finds the oldest connection among those of the addresses with the most connections.
+    fn eviction_candidate(&self) -> Option<EvictionCandidate> {
+        let oldest_of_each_source = self.sources.iter().filter_map(|(address, source)| {
+            let (number, connection) = source.connections.first_key_value()?;
+            Some(EvictionCandidate {
+                source: *address,
+                number: *number,
+                admitted_at: connection.admitted_at,
+                source_connection_count: source.connections.len(),
+                source_has_logged_in: source.has_logged_in,
+            })
+        });
+        oldest_of_each_source
+            .max_by_key(|candidate| (candidate.source_connection_count, Reverse(candidate.number)))
+    }
+
+    /// Whether the candidate may wait on, because recent logins have taken about as long, and its
+    /// address is not suspected of flooding.
+    fn is_protected_by_logins(
+        &self,
+        candidate: &EvictionCandidate,
+        slot_count: usize,
+        now: Instant,
+    ) -> bool {
+        let Some(protection_ends) = self.protection_ends else {
+            return false;
+        };
+        let holds_many_slots = candidate.source_connection_count > slot_count / FLOOD_SHARE_DIVISOR;
+        if holds_many_slots && !candidate.source_has_logged_in {
+            return false;
+        }
+
+        let age = now.duration_since(candidate.admitted_at);
+        age < protection_ends.duration_since(now)
+    }
+
+    /// Returns the number of evictions in the current streak, or 0 if that has ended.
+    fn recent_evictions(&self, now: Instant) -> usize {
+        match self.eviction_streak {
+            Some(streak) if now < streak.last_at + FLOOD_ENDS_AFTER => streak.count,
+            Some(_) | None => 0,
         }
     }
 
-    fn remove(&mut self, source: IpAddr, number: u64) -> Option<Admitted> {
+    /// Records that a connection has logged in, which protects others that wait about as long. Does
+    /// nothing if the connection was evicted or has logged in before.
+    fn record_login(&mut self, address: IpAddr, number: u64, now: Instant) {
+        let Some(source) = self.sources.get_mut(&address) else {
+            return;
+        };
+        let Some(connection) = source.connections.get(&number) else {
+            return;
+        };
+        source.has_logged_in = true;
+
+        let login_duration = now.duration_since(connection.admitted_at);
+        let protection_ends = now + 2 * login_duration;
+        self.protection_ends = self.protection_ends.max(Some(protection_ends));
+    }
+
+    /// Removes and returns a connection. Its source is forgotten with its last connection.
+    fn remove(&mut self, source: IpAddr, number: u64) -> Option<Connection> {
         let connections = &mut self.sources.get_mut(&source)?.connections;
-        let removed = connections.remove(&number);
+        let connection = connections.remove(&number);
         if connections.is_empty() {
             self.sources.remove(&source);
         }
-        removed
+        connection
     }
 }
 
 impl Ticket {
-    /// From now on the connection is not evicted, although it keeps its slot. Further calls do
-    /// nothing.
+    /// Records that the connection has logged in. From now on it is not evicted, although it keeps
+    /// its slot. Further calls do nothing.
     pub fn on_logged_in(&self) {
-        let mut state = self.admission.state();
-        state.note_login(self.source, self.number, Instant::now());
+        let mut state = self.admission.state.lock();
+        state.record_login(self.source, self.number, Instant::now());
         state.remove(self.source, self.number);
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.admission.state().remove(self.source, self.number);
+        self.admission.state.lock().remove(self.source, self.number);
     }
 }
 
@@ -262,7 +340,7 @@ mod tests {
             (later, 1, true),
             (before, 2, true),
         ] {
-            admission.state().evict(2, now);
+            admission.state.lock().evict(2, now);
             assert_eq!(
                 connections[oldest].1.try_recv().is_ok(),
                 is_evicted,
@@ -270,7 +348,7 @@ mod tests {
             );
         }
         drop(connections);
-        assert!(admission.state().sources.is_empty());
+        assert!(admission.state.lock().sources.is_empty());
     }
 
     #[tokio::test]
@@ -278,7 +356,10 @@ mod tests {
         let admission = Admission::new(1);
         let (ticket, mut eviction) = admission.admit(host(1)).await;
         ticket.on_logged_in();
-        admission.state().evict(1, Instant::now() + 100 * GRACE);
+        admission
+            .state
+            .lock()
+            .evict(1, Instant::now() + 100 * GRACE);
         assert!(eviction.try_recv().is_err());
         assert_eq!(admission.permits.available_permits(), 0);
         drop(ticket);
@@ -297,13 +378,20 @@ mod tests {
             }
             let start = Instant::now();
             admission
-                .state()
-                .note_login(host(0), 0, start + 100 * GRACE);
+                .state
+                .lock()
+                .record_login(host(0), 0, start + 100 * GRACE);
             connections.remove(0);
-            admission.state().evict(MAX.into(), start + 110 * GRACE);
+            admission
+                .state
+                .lock()
+                .evict(MAX.into(), start + 110 * GRACE);
             assert_eq!(connections[0].1.try_recv().is_err(), is_protected);
             // No further login has succeeded.
-            admission.state().evict(MAX.into(), start + 200 * GRACE);
+            admission
+                .state
+                .lock()
+                .evict(MAX.into(), start + 200 * GRACE);
             assert!(connections[usize::from(!is_protected)].1.try_recv().is_ok());
         }
     }

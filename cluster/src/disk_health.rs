@@ -1,8 +1,8 @@
 //! Decides whether this node's disk is *sick*: far slower than the disks of a majority of the
 //! cluster, or hung.
 //!
-//! A sick node is heard, so the failure detector sees nothing. But a leader confirms only what its
-//! own disk has synced, so a sick node must not lead (`group/sickness.rs`).
+//! A sick node still answers its peers, so the failure detector sees nothing. But a leader confirms
+//! only what its own disk has synced, so a sick node must not lead (`group/sickness.rs`).
 //!
 //! ```text
 //!           slow writes have           slow writes have lasted SICK_MS,
@@ -36,29 +36,29 @@ mod write_times;
 
 /// The interval at which the shell calls [`DiskHealth::tick`].
 pub const TICK_MS: u64 = 100;
-/// A quicker write is never slow, however quick the other disks are. Healthy network volumes take
-/// up to half of this.
+/// A write that takes less than this is never slow, however quick the other disks are. Healthy
+/// network volumes take up to half of this.
 const SLOW_MS_MIN: u64 = 20;
 /// A write is slow if it takes this many times as long as the slowest recent write of a majority.
-const FAR_SLOWER: u64 = 4;
+const SLOW_FACTOR: u64 = 4;
 /// When slow writes have lasted this long, the node begins to compare its disk with the others.
 const SUSPECT_MS: u64 = 3 * TICK_MS;
 /// When slow writes have lasted this long, the disk is sick. With the leader transfer that follows,
 /// clients wait for a hung disk little longer than for a silent node.
 const SICK_MS: u64 = 1_500;
-/// For how long the writes of a sick disk must be quick before it is well. Each relapse doubles
-/// that.
+/// The shortest probation: the time for which a sick disk's writes must be quick before it is well.
+/// Each relapse doubles the probation.
 const PROBATION_MS_MIN: u64 = 10_000;
 /// The longest probation. A disk that has been well for twice as long begins with the shortest one
 /// again.
 const PROBATION_MS_MAX: u64 = 32 * PROBATION_MS_MIN;
-/// During the probation, one slow tick undoes so many quick ones. A disk near the limit thus keeps
-/// its state.
+/// The number of quick ticks that one slow tick undoes during the probation. A disk near the limit
+/// thus keeps its state.
 const SETBACK_TICKS: u64 = 4;
-/// For so many ticks a write counts as recent, and so does a peer's report.
+/// The number of ticks for which a write or a peer's report counts as recent.
 const RECENT_TICKS: usize = 10;
 
-/// The evidence against a sick disk.
+/// The measurements that show a disk to be sick.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sickness {
     /// The time of the slowest write in the last second, including the one that is running.
@@ -70,7 +70,7 @@ pub struct Sickness {
 impl Sickness {
     /// Whether the latest writes were quick, so that only the probation keeps the disk sick.
     pub fn is_recovering(self) -> bool {
-        self.write_ms < slow_from_ms(self.majority_ms)
+        self.write_ms < slow_threshold_ms(self.majority_ms)
     }
 }
 
@@ -79,7 +79,7 @@ impl Sickness {
 pub struct Cluster<'a> {
     /// The number of nodes, including this one and those that are down.
     pub size: usize,
-    /// The other nodes that this one hears.
+    /// The other nodes that are reachable from this one.
     pub reachable: &'a [NodeId],
 }
 
@@ -88,25 +88,26 @@ pub struct Cluster<'a> {
 pub struct Actions {
     /// A report to send to all reachable peers.
     pub report: Option<DiskReport>,
-    /// Whether to submit an empty synced write, so that the next tick has a time.
+    /// Whether to submit an empty synced write, so that the next tick has a write to judge.
     pub probe: bool,
 }
 
 /// This node's judgement of its own disk, and what its peers have said about theirs.
 #[derive(Debug)]
 pub struct DiskHealth {
-    own: NodeId,
+    this_node: NodeId,
     state: State,
     /// The length of the present probation, or of the last one. 0 if there has been none for a long
     /// time.
     probation_ms: u64,
     /// The slowest write of each recent tick, oldest first. `None` for a tick without a write.
-    recent_ms: VecDeque<Option<u64>>,
+    recent_writes_ms: VecDeque<Option<u64>>,
     /// The latest report of each reachable peer. A verdict in it stands until the peer withdraws
     /// it, because a hung disk may also block the thread that reports.
-    peers: BTreeMap<NodeId, Received>,
+    peers: BTreeMap<NodeId, PeerReport>,
 }
 
+/// The verdict on this node's disk. A suspect disk is still `Well`.
 #[derive(Clone, Copy, Debug)]
 enum State {
     Well {
@@ -117,98 +118,104 @@ enum State {
     },
     Sick {
         /// What is left of the probation.
-        left_ms: u64,
-        /// The last known time of a majority's writes. A peer that goes away does not make this
-        /// disk better.
+        probation_left_ms: u64,
+        /// The last known time of a majority's writes. It is kept so that a peer that goes away
+        /// does not change the verdict.
         majority_ms: u64,
     },
 }
 
+impl State {
+    /// The state at the start, and after a probation.
+    const NEWLY_WELL: Self = Self::Well {
+        slow_ms: 0,
+        well_ms: 0,
+    };
+}
+
+/// A peer's latest report on its disk.
 #[derive(Clone, Copy, Debug)]
-struct Received {
+struct PeerReport {
     report: DiskReport,
+    /// The ticks since the report arrived.
     age_ticks: usize,
 }
 
 /// What the writes of one tick say about the disk.
 #[derive(Clone, Copy, Debug)]
 enum Finding {
-    /// Every write was slow. Holds the part of the tick that a client has certainly waited, in
-    /// milliseconds.
-    Slow(u64),
+    /// Every write was slow.
+    Slow {
+        /// The part of the tick for which a client has certainly waited.
+        waited_ms: u64,
+    },
     /// At least one write was quick.
     Quick,
     /// No write has finished, and none has run for long.
-    Nothing,
+    Inconclusive,
 }
 
 impl DiskHealth {
-    /// The state of node `own` at its start: all disks are well.
-    pub fn new(own: NodeId) -> Self {
-        let state = State::Well {
-            slow_ms: 0,
-            well_ms: 0,
-        };
+    /// Creates the state of a node at its start, when it takes all disks to be well.
+    pub fn new(this_node: NodeId) -> Self {
         Self {
-            own,
-            state,
+            this_node,
+            state: State::NEWLY_WELL,
             probation_ms: 0,
-            recent_ms: VecDeque::new(),
+            recent_writes_ms: VecDeque::new(),
             peers: BTreeMap::new(),
         }
     }
 
     /// Records a peer's report. It takes effect in [`DiskHealth::sick_nodes`] at once.
     pub fn receive(&mut self, from: NodeId, report: DiskReport) {
-        self.peers.insert(
-            from,
-            Received {
-                report,
-                age_ticks: 0,
-            },
-        );
+        let peer_report = PeerReport {
+            report,
+            age_ticks: 0,
+        };
+        self.peers.insert(from, peer_report);
     }
 
-    /// The nodes whose disks are sick, which may include this one.
+    /// Returns the nodes whose disks are sick, which may include this one.
     pub fn sick_nodes(&self) -> BTreeMap<NodeId, Sickness> {
-        let mut sick = BTreeMap::new();
-        for (node, Received { report, .. }) in &self.peers {
+        let mut sick_nodes = BTreeMap::new();
+        for (node, PeerReport { report, .. }) in &self.peers {
+            // Only a sick peer reports the majority's time that it has compared itself with.
             if let Some(majority_ms) = report.sick_beside_ms {
-                sick.insert(
-                    *node,
-                    Sickness {
-                        write_ms: report.write_ms.unwrap_or(0),
-                        majority_ms,
-                    },
-                );
+                let sickness = Sickness {
+                    write_ms: report.write_ms.unwrap_or(0),
+                    majority_ms,
+                };
+                sick_nodes.insert(*node, sickness);
             }
         }
+
         if let State::Sick { majority_ms, .. } = self.state {
-            sick.insert(
-                self.own,
-                Sickness {
-                    write_ms: self.write_ms().unwrap_or(0),
-                    majority_ms,
-                },
-            );
+            let sickness = Sickness {
+                write_ms: self.slowest_recent_write_ms().unwrap_or(0),
+                majority_ms,
+            };
+            sick_nodes.insert(self.this_node, sickness);
         }
-        sick
+        sick_nodes
     }
 
-    /// Judges the writes since the last tick.
+    /// Judges the writes since the last tick, and returns what to send and whether to probe the
+    /// disk. Must be called every [`TICK_MS`].
     pub fn tick(&mut self, sample: Sample, cluster: Cluster<'_>) -> Actions {
         self.peers
             .retain(|node, _| cluster.reachable.contains(node));
-        for received in self.peers.values_mut() {
-            received.age_ticks = received.age_ticks.saturating_add(1);
+        for peer in self.peers.values_mut() {
+            peer.age_ticks = peer.age_ticks.saturating_add(1);
         }
 
-        self.remember(sample);
-        self.state = self.next_state(sample, self.majority_ms(cluster.size));
+        self.record_sample(sample);
+        self.update_state(sample, self.majority_ms(cluster.size));
 
-        let asks = self.has_doubts();
-        let is_asked = self.recent_reports().any(|report| report.asks);
-        if cluster.reachable.is_empty() || !(asks || is_asked) {
+        let needs_reports = self.needs_peer_reports();
+        let is_asked_to_report = self.recent_reports().any(|report| report.asks);
+        let should_report = needs_reports || is_asked_to_report;
+        if !should_report || cluster.reachable.is_empty() {
             return Actions::default();
         }
 
@@ -218,37 +225,39 @@ impl DiskHealth {
         };
         Actions {
             report: Some(DiskReport {
-                write_ms: self.write_ms(),
+                write_ms: self.slowest_recent_write_ms(),
                 sick_beside_ms,
-                asks,
+                asks: needs_reports,
             }),
             probe: sample.running_ms.is_none(),
         }
     }
 
-    fn remember(&mut self, sample: Sample) {
+    /// Adds the tick's slowest write to the recent ones, and forgets the oldest tick.
+    fn record_sample(&mut self, sample: Sample) {
         // A write that has only just begun does not show that the disk is quick.
         let long_running_ms = sample
             .running_ms
             .filter(|running_ms| *running_ms >= SLOW_MS_MIN);
-        self.recent_ms
-            .push_back(sample.slowest_ms.max(long_running_ms));
-        if self.recent_ms.len() > RECENT_TICKS {
-            self.recent_ms.pop_front();
+        let slowest_ms = sample.slowest_ms.max(long_running_ms);
+
+        self.recent_writes_ms.push_back(slowest_ms);
+        if self.recent_writes_ms.len() > RECENT_TICKS {
+            self.recent_writes_ms.pop_front();
         }
     }
 
-    /// The time of this node's slowest recent write.
-    fn write_ms(&self) -> Option<u64> {
-        self.recent_ms.iter().flatten().copied().max()
+    /// The time of this node's slowest write in the last [`RECENT_TICKS`], if there was one.
+    fn slowest_recent_write_ms(&self) -> Option<u64> {
+        self.recent_writes_ms.iter().flatten().copied().max()
     }
 
+    /// The peers' reports that are at most [`RECENT_TICKS`] old.
     fn recent_reports(&self) -> impl Iterator<Item = &DiskReport> {
-        let recent = self
-            .peers
+        self.peers
             .values()
-            .filter(|received| received.age_ticks <= RECENT_TICKS);
-        recent.map(|received| &received.report)
+            .filter(|peer| peer.age_ticks <= RECENT_TICKS)
+            .map(|peer| &peer.report)
     }
 
     /// The time within which a majority of the cluster, without this node, has finished all recent
@@ -259,94 +268,121 @@ impl DiskHealth {
             .filter_map(|report| report.write_ms)
             .collect();
         times_ms.sort_unstable();
+        // The quickest `cluster_size / 2 + 1` peers are a majority. Take the slowest of them.
         times_ms.get(cluster_size / 2).copied()
     }
 
     /// Whether this node needs its peers' reports: to judge its own disk, or to learn when a sick
     /// peer is well again.
-    fn has_doubts(&self) -> bool {
-        let doubts_own_disk = match self.state {
+    fn needs_peer_reports(&self) -> bool {
+        let is_suspect_or_sick = match self.state {
             State::Well { slow_ms, .. } => slow_ms >= SUSPECT_MS,
             State::Sick { .. } => true,
         };
-        doubts_own_disk
-            || self
-                .peers
-                .values()
-                .any(|received| received.report.sick_beside_ms.is_some())
+        let has_sick_peer = self
+            .peers
+            .values()
+            .any(|peer| peer.report.sick_beside_ms.is_some());
+        is_suspect_or_sick || has_sick_peer
     }
 
-    fn next_state(&mut self, sample: Sample, reported_ms: Option<u64>) -> State {
-        match self.state {
+    /// Advances the verdict by one tick. `reported_majority_ms` is the time of a majority's writes,
+    /// if enough peers have reported theirs lately.
+    fn update_state(&mut self, sample: Sample, reported_majority_ms: Option<u64>) {
+        self.state = match self.state {
             State::Well { slow_ms, well_ms } => {
-                let well_ms = well_ms + TICK_MS;
-                if well_ms >= 2 * PROBATION_MS_MAX {
-                    self.probation_ms = 0;
-                }
-
-                let slow_ms = match judge(sample, reported_ms.unwrap_or(0)) {
-                    Finding::Slow(waited_ms) => slow_ms + waited_ms,
-                    Finding::Quick => slow_ms.saturating_sub(TICK_MS),
-                    Finding::Nothing => slow_ms,
-                };
-                if slow_ms < SICK_MS {
-                    return State::Well { slow_ms, well_ms };
-                }
-
-                // Without a majority to compare with, nobody could lead better.
-                let Some(majority_ms) = reported_ms else {
-                    return State::Well {
-                        slow_ms: 0,
-                        well_ms,
-                    };
-                };
-                self.probation_ms =
-                    (2 * self.probation_ms).clamp(PROBATION_MS_MIN, PROBATION_MS_MAX);
-                State::Sick {
-                    left_ms: self.probation_ms,
-                    majority_ms,
-                }
+                self.tick_while_well(sample, reported_majority_ms, slow_ms, well_ms + TICK_MS)
             }
             State::Sick {
-                left_ms,
+                probation_left_ms,
                 majority_ms,
             } => {
-                let majority_ms = reported_ms.unwrap_or(majority_ms);
-                let left_ms = match judge(sample, majority_ms) {
-                    Finding::Slow(_) => self.probation_ms.min(left_ms + SETBACK_TICKS * TICK_MS),
-                    Finding::Quick => left_ms.saturating_sub(TICK_MS),
-                    Finding::Nothing => left_ms,
-                };
-                if left_ms == 0 {
-                    return State::Well {
-                        slow_ms: 0,
-                        well_ms: 0,
-                    };
-                }
-                State::Sick {
-                    left_ms,
-                    majority_ms,
-                }
+                let majority_ms = reported_majority_ms.unwrap_or(majority_ms);
+                self.tick_while_sick(sample, majority_ms, probation_left_ms)
             }
+        };
+    }
+
+    /// Returns the next state of a disk that is well: sick once slow writes have lasted
+    /// [`SICK_MS`]. Also sets the length of the probation. `well_ms` includes this tick.
+    fn tick_while_well(
+        &mut self,
+        sample: Sample,
+        majority_ms: Option<u64>,
+        slow_ms: u64,
+        well_ms: u64,
+    ) -> State {
+        if well_ms >= 2 * PROBATION_MS_MAX {
+            self.probation_ms = 0;
+        }
+
+        let slow_ms = match judge_writes(sample, majority_ms.unwrap_or(0)) {
+            Finding::Slow { waited_ms } => slow_ms + waited_ms,
+            Finding::Quick => slow_ms.saturating_sub(TICK_MS),
+            Finding::Inconclusive => slow_ms,
+        };
+        if slow_ms < SICK_MS {
+            return State::Well { slow_ms, well_ms };
+        }
+
+        // Without a majority to compare with, nobody could lead better.
+        let Some(majority_ms) = majority_ms else {
+            return State::Well {
+                slow_ms: 0,
+                well_ms,
+            };
+        };
+        self.probation_ms = (2 * self.probation_ms).clamp(PROBATION_MS_MIN, PROBATION_MS_MAX);
+        State::Sick {
+            probation_left_ms: self.probation_ms,
+            majority_ms,
+        }
+    }
+
+    /// Returns the next state of a disk that is sick: well once quick writes have used up its
+    /// probation.
+    fn tick_while_sick(&self, sample: Sample, majority_ms: u64, probation_left_ms: u64) -> State {
+        let probation_left_ms = match judge_writes(sample, majority_ms) {
+            Finding::Slow { .. } => {
+                let extended_ms = probation_left_ms + SETBACK_TICKS * TICK_MS;
+                extended_ms.min(self.probation_ms)
+            }
+            Finding::Quick => probation_left_ms.saturating_sub(TICK_MS),
+            Finding::Inconclusive => probation_left_ms,
+        };
+        if probation_left_ms == 0 {
+            return State::NEWLY_WELL;
+        }
+        State::Sick {
+            probation_left_ms,
+            majority_ms,
         }
     }
 }
 
 /// Compares the *quickest* write of a tick with the *slowest* recent one of a majority, so that
 /// neither a busy machine nor a single outlier makes a disk look sick.
-fn judge(sample: Sample, majority_ms: u64) -> Finding {
-    let slow_from_ms = slow_from_ms(majority_ms);
-    match (sample.quickest_ms, sample.running_ms) {
-        (Some(quickest_ms), _) if quickest_ms < slow_from_ms => Finding::Quick,
-        (Some(quickest_ms), _) => Finding::Slow(quickest_ms.min(TICK_MS)),
-        (None, Some(running_ms)) if running_ms >= slow_from_ms => {
-            Finding::Slow(running_ms.min(TICK_MS))
+fn judge_writes(sample: Sample, majority_ms: u64) -> Finding {
+    let threshold_ms = slow_threshold_ms(majority_ms);
+    if let Some(quickest_ms) = sample.quickest_ms {
+        if quickest_ms < threshold_ms {
+            return Finding::Quick;
         }
-        (None, _) => Finding::Nothing,
+        return Finding::Slow {
+            waited_ms: quickest_ms.min(TICK_MS),
+        };
+    }
+
+    // No write has finished, but the running one may be slow already.
+    match sample.running_ms {
+        Some(running_ms) if running_ms >= threshold_ms => Finding::Slow {
+            waited_ms: running_ms.min(TICK_MS),
+        },
+        Some(_) | None => Finding::Inconclusive,
     }
 }
 
 /// The time from which a write is slow, if a majority finishes its writes within `majority_ms`.
-fn slow_from_ms(majority_ms: u64) -> u64 {
-    majority_ms.saturating_mul(FAR_SLOWER).max(SLOW_MS_MIN)
+fn slow_threshold_ms(majority_ms: u64) -> u64 {
+    majority_ms.saturating_mul(SLOW_FACTOR).max(SLOW_MS_MIN)
 }

@@ -8,6 +8,7 @@
 //!   as it is heard again, and whoever has acted on an earlier state must then serve it again.
 //! - A pause of this process (a suspended machine, a long stall) does not make peers unreachable.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use crate::NodeId;
@@ -126,31 +127,36 @@ pub struct Stale {
 pub struct Liveness {
     options: Options,
     peers: BTreeMap<NodeId, Peer>,
-    ticked_ms: Option<u64>,
+    /// The time of the latest [`Event::Tick`]; `None` before the first.
+    last_tick_ms: Option<u64>,
 }
 
+/// What the failure detector knows of a peer's latest incarnation.
 #[derive(Debug)]
 struct Peer {
     state: PeerState,
     /// When bytes were last received. Capped at the time of the event that reported them.
-    heard_ms: u64,
+    last_received_ms: u64,
     /// The number of open streams of the current incarnation.
-    streams: u32,
-    /// When the number of open `streams` last dropped to 0. Meaningless while a stream is open.
-    broken_ms: u64,
+    open_streams: u32,
+    /// When `open_streams` last dropped to 0. Meaningless while a stream is open.
+    disconnected_ms: u64,
 }
 
 impl Liveness {
-    /// Starts with no known peers.
+    /// Creates a failure detector that knows no peers.
     pub fn new(options: Options) -> Self {
         Self {
             options,
             peers: BTreeMap::new(),
-            ticked_ms: None,
+            last_tick_ms: None,
         }
     }
 
-    /// Refuses an incarnation older than the latest one seen.
+    /// Checks whether this incarnation of a peer may open a stream.
+    ///
+    /// # Errors
+    /// Fails if a newer incarnation of the peer has been seen.
     pub fn admit(&self, node: NodeId, incarnation: u64) -> Result<(), Stale> {
         match self.state(node) {
             Some(state) if incarnation < state.incarnation() => Err(Stale {
@@ -176,36 +182,31 @@ impl Liveness {
         self.peers.iter().map(|(node, peer)| (*node, peer.state))
     }
 
-    /// Handles one event. `now_ms` must be monotonic. Events of an outdated incarnation are
-    /// ignored.
-    pub fn step(&mut self, now_ms: u64, event: Event, out: &mut Vec<Effect>) {
+    /// Handles one event, and appends its effects to `effects`. `now_ms` must be monotonic. Events
+    /// of an outdated incarnation are ignored.
+    pub fn step(&mut self, now_ms: u64, event: Event, effects: &mut Vec<Effect>) {
         match event {
-            Event::Opened { node, incarnation } => self.opened(now_ms, node, incarnation, out),
+            Event::Opened { node, incarnation } => {
+                self.on_stream_opened(now_ms, node, incarnation, effects);
+            }
             Event::Closed { node, incarnation } => {
-                if let Some(peer) = self.current(node, incarnation) {
-                    peer.streams = peer.streams.saturating_sub(1);
-                    peer.broken_ms = now_ms;
+                if let Some(peer) = self.peer_in_incarnation(node, incarnation) {
+                    peer.open_streams = peer.open_streams.saturating_sub(1);
+                    peer.disconnected_ms = now_ms;
                 }
             }
             Event::Refused { node } => {
                 if let Some(peer) = self.peers.get_mut(&node)
-                    && peer.streams == 0
+                    && peer.open_streams == 0
                 {
-                    peer.change(
-                        node,
-                        PeerState::Dead {
-                            incarnation: peer.state.incarnation(),
-                        },
-                        out,
-                    );
+                    peer.declare_dead(node, effects);
                 }
             }
             Event::Ended { node, incarnation } => {
                 if let Some(peer) = self.peers.get_mut(&node)
                     && peer.state.incarnation() <= incarnation
                 {
-                    let incarnation = peer.state.incarnation();
-                    peer.change(node, PeerState::Dead { incarnation }, out);
+                    peer.declare_dead(node, effects);
                 }
             }
             Event::Heard {
@@ -213,89 +214,100 @@ impl Liveness {
                 incarnation,
                 at_ms,
             } => {
-                if let Some(peer) = self.current(node, incarnation)
-                    && at_ms > peer.heard_ms
+                if let Some(peer) = self.peer_in_incarnation(node, incarnation)
+                    && at_ms > peer.last_received_ms
                 {
-                    peer.heard_ms = at_ms.min(now_ms);
+                    peer.last_received_ms = at_ms.min(now_ms);
                 }
             }
-            Event::Tick => self.tick(now_ms, out),
+            Event::Tick => self.check_timeouts(now_ms, effects),
         }
     }
 
-    fn opened(&mut self, now_ms: u64, node: NodeId, incarnation: u64, out: &mut Vec<Effect>) {
+    /// Marks the peer as up. If its incarnation is new, the previous one is declared dead first.
+    fn on_stream_opened(
+        &mut self,
+        now_ms: u64,
+        node: NodeId,
+        incarnation: u64,
+        effects: &mut Vec<Effect>,
+    ) {
         if self.state(node) == Some(PeerState::Dead { incarnation }) {
-            // The refusals came from the network, so the other dead peers are probably about to
-            // reconnect as well. One that has really ended is dead again after its next refusal.
-            for (other, peer) in self.peers.iter_mut().filter(|(other, _)| **other != node) {
-                if let PeerState::Dead { incarnation } = peer.state {
-                    peer.change(*other, PeerState::Unreachable { incarnation }, out);
-                }
+            self.revoke_other_deaths(node, effects);
+        }
+
+        let up_state = PeerState::Up { incarnation };
+        let Some(peer) = self.peers.get_mut(&node) else {
+            self.peers.insert(node, Peer::new(incarnation, now_ms));
+            effects.push(Effect::Changed(node, up_state));
+            return;
+        };
+        match incarnation.cmp(&peer.state.incarnation()) {
+            Ordering::Less => {}
+            Ordering::Equal => {
+                peer.open_streams = peer.open_streams.saturating_add(1);
+                peer.last_received_ms = now_ms;
+                peer.set_state(node, up_state, effects);
+            }
+            Ordering::Greater => {
+                peer.declare_dead(node, effects);
+                *peer = Peer::new(incarnation, now_ms);
+                effects.push(Effect::Replaced(node));
+                effects.push(Effect::Changed(node, up_state));
             }
         }
-        let up = PeerState::Up { incarnation };
-        let opened = Peer {
-            state: up,
-            heard_ms: now_ms,
-            streams: 1,
-            broken_ms: now_ms,
-        };
-        let Some(peer) = self.peers.get_mut(&node) else {
-            self.peers.insert(node, opened);
-            out.push(Effect::Changed(node, up));
-            return;
-        };
-        let before = peer.state.incarnation();
-        if incarnation < before {
-            return;
-        }
-        if incarnation > before {
-            peer.change(
-                node,
-                PeerState::Dead {
-                    incarnation: before,
-                },
-                out,
-            );
-            *peer = opened;
-            out.push(Effect::Replaced(node));
-            out.push(Effect::Changed(node, up));
-            return;
-        }
-        peer.streams = peer.streams.saturating_add(1);
-        peer.heard_ms = now_ms;
-        peer.change(node, up, out);
     }
 
-    fn tick(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
-        let passed_ms = now_ms.saturating_sub(self.ticked_ms.unwrap_or(now_ms));
-        self.ticked_ms = Some(now_ms);
-        let paused_ms = if passed_ms > self.options.own_pause_ms {
-            passed_ms
+    /// Makes all other dead peers unreachable, after `returned_node` was wrongly declared dead.
+    ///
+    /// The refused connections came from the network then, so the other dead peers are probably
+    /// about to reconnect as well. One that has really ended is dead again after its next refusal.
+    fn revoke_other_deaths(&mut self, returned_node: NodeId, effects: &mut Vec<Effect>) {
+        for (&node, peer) in &mut self.peers {
+            if node != returned_node
+                && let PeerState::Dead { incarnation } = peer.state
+            {
+                peer.set_state(node, PeerState::Unreachable { incarnation }, effects);
+            }
+        }
+    }
+
+    /// Makes peers unreachable that have been silent or disconnected for too long, and marks
+    /// unreachable ones as up if they send again.
+    fn check_timeouts(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        let elapsed_ms = now_ms.saturating_sub(self.last_tick_ms.unwrap_or(now_ms));
+        self.last_tick_ms = Some(now_ms);
+        let paused_ms = if elapsed_ms > self.options.own_pause_ms {
+            elapsed_ms
         } else {
             0
         };
-        for (node, peer) in &mut self.peers {
-            peer.heard_ms = peer.heard_ms.saturating_add(paused_ms).min(now_ms);
-            peer.broken_ms = peer.broken_ms.saturating_add(paused_ms).min(now_ms);
-            let incarnation = peer.state.incarnation();
-            let is_unheard =
-                now_ms.saturating_sub(peer.heard_ms) > self.options.unreachable_after_ms;
-            let is_disconnected = peer.streams == 0
-                && now_ms.saturating_sub(peer.broken_ms) > self.options.disconnected_after_ms;
+
+        for (&node, peer) in &mut self.peers {
+            // A pause of this process does not count against the peer.
+            peer.last_received_ms = peer.last_received_ms.saturating_add(paused_ms).min(now_ms);
+            peer.disconnected_ms = peer.disconnected_ms.saturating_add(paused_ms).min(now_ms);
+
+            let silence_ms = now_ms.saturating_sub(peer.last_received_ms);
+            let is_silent = silence_ms > self.options.unreachable_after_ms;
+            let has_stream = peer.open_streams > 0;
+            let is_disconnected = !has_stream
+                && now_ms.saturating_sub(peer.disconnected_ms) > self.options.disconnected_after_ms;
+
             match peer.state {
-                PeerState::Up { .. } if is_unheard || is_disconnected => {
-                    peer.change(*node, PeerState::Unreachable { incarnation }, out);
+                PeerState::Up { incarnation } if is_silent || is_disconnected => {
+                    peer.set_state(node, PeerState::Unreachable { incarnation }, effects);
                 }
-                PeerState::Unreachable { .. } if !is_unheard && peer.streams > 0 => {
-                    peer.change(*node, PeerState::Up { incarnation }, out);
+                PeerState::Unreachable { incarnation } if has_stream && !is_silent => {
+                    peer.set_state(node, PeerState::Up { incarnation }, effects);
                 }
                 PeerState::Up { .. } | PeerState::Unreachable { .. } | PeerState::Dead { .. } => {}
             }
         }
     }
 
-    fn current(&mut self, node: NodeId, incarnation: u64) -> Option<&mut Peer> {
+    /// Returns the peer if `incarnation` is its latest one.
+    fn peer_in_incarnation(&mut self, node: NodeId, incarnation: u64) -> Option<&mut Peer> {
         self.peers
             .get_mut(&node)
             .filter(|peer| peer.state.incarnation() == incarnation)
@@ -303,7 +315,23 @@ impl Liveness {
 }
 
 impl Peer {
-    fn change(&mut self, node: NodeId, state: PeerState, out: &mut Vec<Effect>) {
+    /// Creates the record of an incarnation that has just opened its first stream.
+    fn new(incarnation: u64, now_ms: u64) -> Self {
+        Self {
+            state: PeerState::Up { incarnation },
+            last_received_ms: now_ms,
+            open_streams: 1,
+            disconnected_ms: now_ms,
+        }
+    }
+
+    fn declare_dead(&mut self, node: NodeId, effects: &mut Vec<Effect>) {
+        let incarnation = self.state.incarnation();
+        self.set_state(node, PeerState::Dead { incarnation }, effects);
+    }
+
+    /// Sets the state of the latest incarnation, and reports it if it has changed.
+    fn set_state(&mut self, node: NodeId, state: PeerState, effects: &mut Vec<Effect>) {
         assert_eq!(
             state.incarnation(),
             self.state.incarnation(),
@@ -311,7 +339,7 @@ impl Peer {
         );
         if self.state != state {
             self.state = state;
-            out.push(Effect::Changed(node, state));
+            effects.push(Effect::Changed(node, state));
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Prometheus metrics of the waits in groups, the log and the peer links. They count for the whole
-//! process, and nothing decides by them. `README.md` says which mechanism each belongs to.
+//! process, and no behaviour depends on them. `README.md` says which mechanism each belongs to.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,18 +8,18 @@ use std::time::Duration;
 use prometheus::core::Collector;
 use prometheus::{Counter, Gauge, Histogram, HistogramOpts, IntCounter, IntGauge};
 
-/// The bounds of histograms of times, in seconds.
-const SECONDS: [f64; 15] = [
+/// The bucket bounds of histograms of times, in seconds.
+const TIME_BUCKETS: [f64; 15] = [
     0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0,
     10.0,
 ];
-/// The newest time makes up one part in this many of [`Times::recent`].
-const RECENT: u64 = 16;
+/// In the moving average of [`Times::recent`], the newest time has a weight of one divided by this.
+const AVERAGE_WEIGHT_DIVISOR: u64 = 16;
 
 /// This process's metrics.
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
 
-/// The metrics. Each has its help text where it is created.
+/// The metrics of groups, the log and the peer links.
 pub struct Metrics {
     /// How long synced writes to the log take.
     pub sync: Times,
@@ -29,26 +29,41 @@ pub struct Metrics {
     pub corrections: IntCounter,
     /// The space in blob files that upkeep has not freed yet.
     pub garbage_bytes: IntGauge,
-    /// What upkeep has copied to free it.
+    /// The bytes that upkeep has copied in order to free blob files.
     pub copied_bytes: IntCounter,
+    /// How long reads of log entries from the disk take.
     pub(crate) read: Times,
+    /// The sizes of synced writes to the log.
     pub(crate) batch_bytes: Histogram,
+    /// The bytes that wait for the next write to the log.
     pub(crate) waiting_bytes: IntGauge,
+    /// How long the running write has lasted, beyond the time that its size needs.
     pub(crate) write_age_seconds: Gauge,
+    /// How long busy groups could not write, because the store lagged.
     pub(crate) stall_seconds: Counter,
+    /// Elections that replicas on this node have won.
     pub(crate) elections: IntCounter,
+    /// Repairs that replicas on this node have begun.
     pub(crate) repairs: IntCounter,
+    /// The estimated size of the entries that are only kept so that other replicas can catch up.
     pub(crate) spare_bytes: IntGauge,
+    /// Logs that were discarded to make room for a snapshot.
     pub(crate) discarded_logs: IntCounter,
+    /// Envelopes that an open peer link has refused because its send queue was full.
     pub(crate) peer_link_full: IntCounter,
 }
 
 impl Metrics {
+    /// Creates and registers all metrics.
     fn new() -> Self {
-        let batch_bytes = HistogramOpts::new(
+        // The powers of 4 from 256 bytes to 16 MiB.
+        let size_buckets = (4..=12).map(|power| 4_f64.powi(power)).collect();
+        let batch_bytes_options = HistogramOpts::new(
             "warren_log_batch_bytes",
             "Size of a synced write to the log",
-        );
+        )
+        .buckets(size_buckets);
+
         Self {
             sync: Times::new(
                 "warren_log_sync_seconds",
@@ -76,9 +91,7 @@ impl Metrics {
                 "warren_store_copied_bytes_total",
                 "Bytes that the store has copied in order to free the files around them",
             )),
-            batch_bytes: register(Histogram::with_opts(
-                batch_bytes.buckets((4..=12).map(|power| 4_f64.powi(power)).collect()),
-            )),
+            batch_bytes: register(Histogram::with_opts(batch_bytes_options)),
             waiting_bytes: register(IntGauge::new(
                 "warren_log_waiting_bytes",
                 "Bytes that wait for the next write to the log",
@@ -130,39 +143,43 @@ pub fn register<M: Collector + Clone + 'static>(metric: prometheus::Result<M>) -
     metric
 }
 
-/// A histogram of times, and their moving average for those who have no Prometheus.
+/// A histogram of times, with a moving average that can be shown without Prometheus.
 pub struct Times {
     histogram: Histogram,
-    recent_us: AtomicU64,
+    /// The exponential moving average in microseconds; 0 before the first time.
+    average_us: AtomicU64,
 }
 
 impl Times {
     /// Creates and registers the histogram.
+    ///
+    /// # Panics
+    /// Panics if the name is invalid or taken.
     pub fn new(name: &str, help: &str) -> Self {
+        let options = HistogramOpts::new(name, help).buckets(TIME_BUCKETS.into());
         Self {
-            histogram: register(Histogram::with_opts(
-                HistogramOpts::new(name, help).buckets(SECONDS.into()),
-            )),
-            recent_us: AtomicU64::new(0),
+            histogram: register(Histogram::with_opts(options)),
+            average_us: AtomicU64::new(0),
         }
     }
 
-    /// Records a time.
+    /// Adds a time to the histogram and to the moving average.
     pub fn observe(&self, time: Duration) {
         self.histogram.observe(time.as_secs_f64());
+
         // If two threads do this at once, the average misses one of their times.
-        let us = time.as_micros() as u64;
-        let before = self.recent_us.load(Ordering::Relaxed);
-        let average = if before == 0 {
-            us
+        let time_us = time.as_micros() as u64;
+        let old_average_us = self.average_us.load(Ordering::Relaxed);
+        let new_average_us = if old_average_us == 0 {
+            time_us
         } else {
-            (before * (RECENT - 1) + us) / RECENT
+            (old_average_us * (AVERAGE_WEIGHT_DIVISOR - 1) + time_us) / AVERAGE_WEIGHT_DIVISOR
         };
-        self.recent_us.store(average, Ordering::Relaxed);
+        self.average_us.store(new_average_us, Ordering::Relaxed);
     }
 
-    /// The moving average of the latest times; zero before the first.
+    /// Returns the moving average of the latest times, or zero before the first.
     pub fn recent(&self) -> Duration {
-        Duration::from_micros(self.recent_us.load(Ordering::Relaxed))
+        Duration::from_micros(self.average_us.load(Ordering::Relaxed))
     }
 }

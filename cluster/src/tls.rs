@@ -7,13 +7,14 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
 use arc_swap::ArcSwap;
 use openssl::error::ErrorStack;
 use openssl::ssl::{self, Ssl, SslContext, SslRef};
 use openssl::x509::verify::X509CheckFlags;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 pub use tokio_openssl::SslStream as Stream;
 pub use warren_proto::tls::Settings;
@@ -24,6 +25,11 @@ mod verify;
 /// Maximum number of refusals that [`Credentials::accept`] logs between two calls of
 /// [`Credentials::reload`].
 const REFUSALS_MAX: usize = 100;
+/// The value of [`Settings::server_name`] that turns off server name indication (SNI).
+const SNI_DISABLED: &str = "disable";
+
+/// A hash of the contents of all files that the settings name.
+type Fingerprint = [u8; 32];
 
 /// Why credentials cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -48,18 +54,30 @@ pub enum Error {
     #[error("none of the ciphers exists in any of the TLS versions")]
     NoCipher,
     /// OpenSSL does not accept the settings.
-    #[error("OpenSSL refuses the settings: {}", reasons(.0))]
+    #[error("OpenSSL refuses the settings: {}", describe_errors(.0))]
     Library(#[from] ErrorStack),
 }
 
-fn unfit(path: &Path, reason: impl fmt::Display) -> Error {
-    Error::Unfit {
-        path: path.to_owned(),
-        reason: reason.to_string(),
+impl Error {
+    /// Creates the error for a file whose content is invalid. `reason` continues a sentence that
+    /// begins with the path.
+    fn unfit(path: &Path, reason: impl fmt::Display) -> Self {
+        Self::Unfit {
+            path: path.to_owned(),
+            reason: reason.to_string(),
+        }
+    }
+
+    fn unreadable(path: &Path, source: io::Error) -> Self {
+        Self::Unreadable {
+            path: path.to_owned(),
+            source,
+        }
     }
 }
 
-/// A reloadable TLS context; see the module's documentation. Clones share it.
+/// A TLS context that can be reloaded from its files. New connections get the current context, and
+/// open ones keep theirs. Clones share the context.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     inner: Arc<Inner>,
@@ -68,53 +86,65 @@ pub struct Credentials {
 #[derive(Debug)]
 struct Inner {
     settings: Settings,
-    current: ArcSwap<SslContext>,
+    context: ArcSwap<SslContext>,
     /// The hash of the files at the last read, even if they were invalid.
-    seen: Mutex<[u8; 32]>,
+    fingerprint: Mutex<Fingerprint>,
     /// The refusals logged since the last read. A refused node retries several times a second.
-    refusals: Mutex<BTreeSet<String>>,
+    logged_refusals: Mutex<BTreeSet<String>>,
 }
 
 impl Credentials {
     /// Loads the files for a listener. Does blocking IO.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or invalid, if OpenSSL refuses the settings, or if peers are
+    /// to be verified and no CA file is given.
     pub fn read(settings: Settings) -> Result<Self, Error> {
         if settings.verify_peer && settings.ca_file.is_none() {
             let path = settings.cert_file.unwrap_or_default();
-            return Err(unfit(
-                &path,
-                "is given without the authorities that callers need",
-            ));
+            let reason = "is given without the authorities that callers need";
+            return Err(Error::unfit(&path, reason));
         }
-        Self::new(context::fingerprint(&settings)?, settings)
+        let fingerprint = context::fingerprint(&settings)?;
+        Self::new(settings, fingerprint)
     }
 
     /// Loads the files for outgoing connections only, which may trust the system's authorities.
     /// Does blocking IO.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or invalid, or if OpenSSL refuses the settings.
     pub fn read_for_client(settings: Settings) -> Result<Self, Error> {
-        Self::new([0; 32], settings)
+        Self::new(settings, Fingerprint::default())
     }
 
-    fn new(seen: [u8; 32], settings: Settings) -> Result<Self, Error> {
-        let current = ArcSwap::from_pointee(context::build(&settings)?);
+    fn new(settings: Settings, fingerprint: Fingerprint) -> Result<Self, Error> {
+        let context = context::build(&settings)?;
+        let inner = Inner {
+            settings,
+            context: ArcSwap::from_pointee(context),
+            fingerprint: Mutex::new(fingerprint),
+            logged_refusals: Mutex::default(),
+        };
         Ok(Self {
-            inner: Arc::new(Inner {
-                settings,
-                current,
-                seen: Mutex::new(seen),
-                refusals: Mutex::default(),
-            }),
+            inner: Arc::new(inner),
         })
     }
 
-    /// The TLS session for a new connection.
+    /// Creates the TLS session for a new connection, from the current context.
+    ///
+    /// # Errors
+    /// Fails if OpenSSL cannot allocate the session.
     pub fn session(&self) -> io::Result<Ssl> {
-        let mut session = Ssl::new(&self.inner.current.load())?;
-        session.set_ex_data(*verify::REFUSAL, OnceLock::new());
+        let mut session = Ssl::new(&self.inner.context.load())?;
+        session.set_ex_data(*verify::REFUSAL_SLOT, OnceLock::new());
         Ok(session)
     }
 
-    /// Performs the server's handshake, and logs a refused certificate. Errors are those of
-    /// [`failure`].
+    /// Performs the server's handshake, and logs a refused certificate.
+    ///
+    /// # Errors
+    /// Fails with the kind `InvalidData` if TLS fails, and otherwise with the socket's error.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         self,
         socket: S,
@@ -122,117 +152,132 @@ impl Credentials {
         let mut stream = Stream::new(self.session()?, socket)?;
         let outcome = Pin::new(&mut stream).accept().await;
         clear_errors();
-        if let Some(error) = outcome
-            .as_ref()
-            .err()
-            .and_then(|error| refusal(stream.ssl(), error))
-        {
-            let mut logged = self
-                .inner
-                .refusals
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
-            if logged.len() < REFUSALS_MAX && logged.insert(error.clone()) {
-                tracing::warn!(%error, "a client's TLS failed");
-            }
+
+        let Err(error) = outcome else {
+            return Ok(stream);
+        };
+        if let Some(refusal) = certificate_refusal(stream.ssl(), &error) {
+            self.log_refusal(&refusal);
         }
-        outcome.map_err(|error| failure(stream.ssl(), error))?;
-        Ok(stream)
+        Err(failure(stream.ssl(), error))
     }
 
-    /// Performs the client's handshake with `host`, a name or an IP address. Errors are those of
-    /// [`failure`].
+    /// Logs why a client's certificate was refused. Between two reloads, each text is logged only
+    /// once, and at most [`REFUSALS_MAX`] different ones.
+    fn log_refusal(&self, refusal: &str) {
+        let mut logged_refusals = self.inner.logged_refusals.lock();
+        if logged_refusals.len() >= REFUSALS_MAX {
+            return;
+        }
+        let is_new = logged_refusals.insert(refusal.to_owned());
+        if is_new {
+            tracing::warn!(error = %refusal, "a client's TLS failed");
+        }
+    }
+
+    /// Performs the client's handshake with `host`, a name or an IP address.
+    ///
+    /// # Errors
+    /// Fails with the kind `InvalidInput` if no certificate can name the host, with `InvalidData`
+    /// if TLS fails, and otherwise with the socket's error.
     pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         host: &str,
         socket: S,
     ) -> io::Result<Stream<S>> {
-        let named = self.inner.settings.server_name.as_deref();
-        let indicates = named != Some("disable");
-        let name = named
-            .filter(|_| indicates)
-            .unwrap_or(host)
-            .trim_end_matches('.');
+        let mut stream = Stream::new(self.client_session(host)?, socket)?;
+        let outcome = Pin::new(&mut stream).connect().await;
+        clear_errors();
+
+        match outcome {
+            Ok(()) => Ok(stream),
+            Err(error) => Err(failure(stream.ssl(), error)),
+        }
+    }
+
+    /// Creates a client's TLS session that expects the server's certificate to name `host`, or the
+    /// configured server name if there is one.
+    fn client_session(&self, host: &str) -> io::Result<Ssl> {
+        let configured_name = self.inner.settings.server_name.as_deref();
+        let sends_sni = configured_name != Some(SNI_DISABLED);
+        let server_name = match configured_name {
+            Some(name) if sends_sni => name,
+            Some(_) | None => host,
+        };
+        let server_name = server_name.trim_end_matches('.');
         // OpenSSL would not verify an empty name, and takes a leading dot for a wildcard.
-        if name.is_empty() || name.starts_with('.') || name.contains('\0') {
+        if server_name.is_empty() || server_name.starts_with('.') || server_name.contains('\0') {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 "a host that no certificate can name",
             ));
         }
+
         let mut session = self.session()?;
-        if let Ok(address) = name.parse() {
-            session.param_mut().set_ip(address)?;
+        let verification = session.param_mut();
+        if let Ok(ip_address) = server_name.parse() {
+            verification.set_ip(ip_address)?;
         } else {
-            session
-                .param_mut()
-                .set_hostflags(X509CheckFlags::NO_PARTIAL_WILDCARDS);
-            session.param_mut().set_host(name)?;
-            if indicates {
-                session.set_hostname(name)?;
+            verification.set_hostflags(X509CheckFlags::NO_PARTIAL_WILDCARDS);
+            verification.set_host(server_name)?;
+            if sends_sni {
+                session.set_hostname(server_name)?;
             }
         }
-        let mut stream = Stream::new(session, socket)?;
-        let outcome = Pin::new(&mut stream).connect().await;
-        clear_errors();
-        outcome.map_err(|error| failure(stream.ssl(), error))?;
-        Ok(stream)
+        Ok(session)
     }
 
-    /// The certificate in use, in DER; empty if there is none.
+    /// Returns the certificate in use, in DER; empty if there is none.
     pub fn certificate(&self) -> Vec<u8> {
-        self.inner
-            .current
-            .load()
-            .certificate()
-            .and_then(|own| own.to_der().ok())
-            .unwrap_or_default()
+        let context = self.inner.context.load();
+        let Some(certificate) = context.certificate() else {
+            return Vec::new();
+        };
+        certificate.to_der().unwrap_or_default()
     }
 
-    /// The certificate's file; empty if there is none.
+    /// Returns the path of the certificate's file; empty if there is none.
     pub fn cert_file(&self) -> &Path {
-        self.inner
-            .settings
-            .cert_file
-            .as_deref()
-            .unwrap_or_else(|| Path::new(""))
+        match &self.inner.settings.cert_file {
+            Some(path) => path,
+            None => Path::new(""),
+        }
     }
 
-    /// Reloads the credentials if the files have changed, and returns whether it did. After an
-    /// error the old credentials stay in use, and the same invalid contents are not reported again.
-    /// Does blocking IO.
+    /// Reloads the credentials if the files have changed, and returns whether it did. Does blocking
+    /// IO.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or invalid. The old credentials then stay in use, and the same
+    /// invalid contents are not reported again.
     pub fn reload(&self) -> Result<bool, Error> {
-        let Inner {
-            settings,
-            current,
-            seen,
-            refusals,
-        } = &*self.inner;
-        refusals
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clear();
-        let found = context::fingerprint(settings)?;
-        if std::mem::replace(
-            &mut *seen.lock().unwrap_or_else(PoisonError::into_inner),
-            found,
-        ) == found
-        {
+        let inner = &self.inner;
+        inner.logged_refusals.lock().clear();
+
+        let new_fingerprint = context::fingerprint(&inner.settings)?;
+        let old_fingerprint = std::mem::replace(&mut *inner.fingerprint.lock(), new_fingerprint);
+        if old_fingerprint == new_fingerprint {
             return Ok(false);
         }
-        current.store(Arc::new(context::build(settings)?));
+
+        let context = context::build(&inner.settings)?;
+        inner.context.store(Arc::new(context));
         Ok(true)
     }
 }
 
-/// Explains an error of a TLS session. The kind is `InvalidData` if TLS has failed, and not the
-/// socket.
+/// Converts an error of a TLS session into an IO error that explains it. The kind is `InvalidData`
+/// if TLS has failed, and not the socket.
 pub fn failure(session: &SslRef, error: ssl::Error) -> io::Error {
-    match refusal(session, &error).or_else(|| error.ssl_error().map(reasons)) {
-        Some(text) => io::Error::new(io::ErrorKind::InvalidData, text),
-        None => error
-            .into_io_error()
-            .unwrap_or_else(|_| io::ErrorKind::UnexpectedEof.into()),
+    if let Some(refusal) = certificate_refusal(session, &error) {
+        return io::Error::new(io::ErrorKind::InvalidData, refusal);
+    }
+    if let Some(stack) = error.ssl_error() {
+        return io::Error::new(io::ErrorKind::InvalidData, describe_errors(stack));
+    }
+    match error.into_io_error() {
+        Ok(socket_error) => socket_error,
+        Err(_) => io::ErrorKind::UnexpectedEof.into(),
     }
 }
 
@@ -243,27 +288,30 @@ pub fn clear_errors() {
     drop(ErrorStack::get());
 }
 
-fn refusal(session: &SslRef, error: &ssl::Error) -> Option<String> {
-    session
-        .ex_data(*verify::REFUSAL)?
-        .get()
-        .cloned()
-        .or_else(|| {
-            // A client's certificate may be valid, but have a key that the handshake cannot use.
-            let leaf = session
-                .peer_certificate()
-                .filter(|_| session.is_server() && session.peer_finished(&mut []) == 0)?;
-            Some(verify::refusal(&leaf, &reasons(error.ssl_error()?)))
-        })
+/// Returns a sentence that says which certificate of the other end was refused and why, or `None`
+/// if the session's error has another cause.
+fn certificate_refusal(session: &SslRef, error: &ssl::Error) -> Option<String> {
+    let slot = session.ex_data(*verify::REFUSAL_SLOT)?;
+    if let Some(refusal) = slot.get() {
+        return Some(refusal.clone());
+    }
+
+    // A client's certificate may be valid, but have a key that the handshake cannot use. The
+    // handshake then fails before the client's `Finished` message.
+    let leaf = session.peer_certificate()?;
+    let has_peer_finished = session.peer_finished(&mut []) > 0;
+    if !session.is_server() || has_peer_finished {
+        return None;
+    }
+    let reason = describe_errors(error.ssl_error()?);
+    Some(verify::describe_refusal(&leaf, &reason))
 }
 
-fn reasons(stack: &ErrorStack) -> String {
-    stack
-        .errors()
-        .iter()
-        .filter_map(openssl::error::Error::reason)
-        .collect::<Vec<_>>()
-        .join(": ")
+/// Joins the reasons of OpenSSL's errors into one text.
+fn describe_errors(stack: &ErrorStack) -> String {
+    let errors = stack.errors().iter();
+    let reasons: Vec<_> = errors.filter_map(openssl::error::Error::reason).collect();
+    reasons.join(": ")
 }
 
 #[cfg(test)]

@@ -18,7 +18,8 @@ struct Inner {
 }
 
 impl Versions {
-    /// For a node that supports versions up to `supported`. The agreed version starts at [`FIRST`].
+    /// Creates the versions of a node that supports formats up to `supported`. The agreed version
+    /// starts at [`FIRST`].
     pub fn new(supported: u16) -> Self {
         Self(Arc::new(Inner {
             supported: supported.max(FIRST),

@@ -1,7 +1,9 @@
 //! The small files next to the log in a node's data directory. Each is replaced atomically, and
 //! synced before it is used.
 
-use std::path::{Path, PathBuf};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::Path;
 
 use anyhow::Context as _;
 use serde::Serialize;
@@ -31,32 +33,42 @@ pub const RECOVERED: &str = "recovered";
 
 /// The file that says what damage the node has found in its log. The next start replaces the log.
 pub const DAMAGE: &str = "damage";
-/// The same for a log that has turned out to lack what it once had.
+/// The file that says that the log has lost data that it once had. The next start replaces the log.
 pub const OUTDATED: &str = "outdated";
-/// The file with which an operator orders the same. It may name a log in [`SET_ASIDE`] that is to
-/// be put back.
+/// The file with which an operator orders the next start to replace the log. It may name a log in
+/// [`SET_ASIDE`] that is to be put back.
 pub const REBUILD: &str = "rebuild";
 /// The directory with the logs that were replaced.
 pub const SET_ASIDE: &str = "set-aside";
-/// The file with the times of the latest replacements, in milliseconds since 1970.
+/// The file with the times at which the log was last replaced, in milliseconds since 1970.
 pub const REPLACED: &str = "replaced";
 
-/// Returns an incarnation greater than all earlier ones, after syncing it to disk.
+/// Returns an incarnation greater than the one in the file at `path`, after syncing it to that
+/// file.
 ///
-/// It is at least the wall-clock time, so that incarnations keep increasing after a node has lost
-/// its disk. If a wrong clock prevents that, the node learns of the higher one from its cluster,
-/// stores it, and starts again.
+/// The incarnation is at least the wall-clock time, so that incarnations keep increasing after a
+/// node has lost its disk. If a wrong clock prevents that, the node learns of the higher one from
+/// its cluster, stores it, and starts again.
+///
+/// # Errors
+/// Fails if the file cannot be read or written, or does not hold a number.
 pub fn next_incarnation(path: &Path) -> anyhow::Result<u64> {
-    let next = stored_number(path)?.saturating_add(1).max(crate::wall_ms());
-    store_number(path, next)?;
-    Ok(next)
+    let previous_incarnation = stored_number(path)?;
+    let incarnation = previous_incarnation.saturating_add(1).max(crate::wall_ms());
+    store_number(path, incarnation)?;
+    Ok(incarnation)
 }
 
-/// The data directory's id, which is the first incarnation that used it; 0 if its file is missing.
+/// Returns the data directory's id, which is the first incarnation that used it, from the file at
+/// `path`; 0 if that file is missing.
 ///
-/// A directory with an empty log counts as new, whatever other files it has.
-pub fn first_incarnation(path: &Path, is_empty: bool, incarnation: u64) -> anyhow::Result<u64> {
-    if !is_empty {
+/// A directory with an empty log counts as new, whatever other files it has. Then `incarnation` is
+/// stored as its id, and returned.
+///
+/// # Errors
+/// Fails if the file cannot be read or written, or does not hold a number.
+pub fn first_incarnation(path: &Path, is_log_empty: bool, incarnation: u64) -> anyhow::Result<u64> {
+    if !is_log_empty {
         return stored_number(path);
     }
     store_number(path, incarnation)?;
@@ -64,82 +76,130 @@ pub fn first_incarnation(path: &Path, is_empty: bool, incarnation: u64) -> anyho
 }
 
 /// Reads a number from a file; 0 if the file does not exist.
-pub fn stored_number(path: &Path) -> anyhow::Result<u64> {
-    match std::fs::read_to_string(path) {
-        Ok(text) => text
-            .trim()
-            .parse::<u64>()
-            .with_context(|| format!("{} does not hold a number: {text:?}", path.display())),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
-        Err(error) => Err(error).with_context(|| format!("{} cannot be read", path.display())),
-    }
-}
-
-/// Whether a file that should hold a number holds something else.
 ///
 /// # Errors
-/// If the file cannot be read, which says nothing about its content.
+/// Fails if the file cannot be read, or does not hold a number.
+pub fn stored_number(path: &Path) -> anyhow::Result<u64> {
+    let Some(text) = read_if_exists(path)? else {
+        return Ok(0);
+    };
+    text.trim()
+        .parse()
+        .with_context(|| format!("{} does not hold a number: {text:?}", path.display()))
+}
+
+/// Whether a file that should hold a number holds something else. A missing file is not garbled.
+///
+/// # Errors
+/// Fails if the file cannot be read, which says nothing about its content.
 pub fn is_garbled(path: &Path) -> anyhow::Result<bool> {
     let Err(error) = stored_number(path) else {
         return Ok(false);
     };
-    match error.downcast_ref::<std::io::Error>() {
-        Some(cause) if cause.kind() != std::io::ErrorKind::InvalidData => Err(error),
+    // `InvalidData` means that the file was read, but is not UTF-8.
+    match error.downcast_ref::<io::Error>() {
+        Some(cause) if cause.kind() != ErrorKind::InvalidData => Err(error),
         _ => Ok(true),
     }
 }
 
+/// Replaces the file with one that holds `number` in decimal, atomically and durably.
+///
+/// # Errors
+/// Fails if the file cannot be written.
 pub fn store_number(path: &Path, number: u64) -> anyhow::Result<()> {
     store_text(path, &number.to_string())
 }
 
-/// Reads a file written by [`store_json`]; `None` if it does not exist. `what` names the expected
-/// content in errors.
-pub fn stored_json<T: DeserializeOwned>(path: &Path, what: &str) -> anyhow::Result<Option<T>> {
-    match std::fs::read_to_string(path) {
-        Ok(text) => serde_json::from_str(&text)
-            .map(Some)
-            .with_context(|| format!("{} does not hold {what}", path.display())),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("{} cannot be read", path.display())),
-    }
+/// Reads a file written by [`store_json`]; `None` if it does not exist. `description` names the
+/// expected content in errors.
+///
+/// # Errors
+/// Fails if the file cannot be read, or does not hold a `T`.
+pub fn stored_json<T: DeserializeOwned>(
+    path: &Path,
+    description: &str,
+) -> anyhow::Result<Option<T>> {
+    let Some(text) = read_if_exists(path)? else {
+        return Ok(None);
+    };
+    let value = serde_json::from_str(&text)
+        .with_context(|| format!("{} does not hold {description}", path.display()))?;
+    Ok(Some(value))
 }
 
+/// Replaces the file with one that holds `value` as JSON, atomically and durably.
+///
+/// # Errors
+/// Fails if the value cannot be serialized, or the file cannot be written.
 pub fn store_json(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
     let text = serde_json::to_string_pretty(value)
         .with_context(|| format!("{} cannot hold it", path.display()))?;
     store_text(path, &text)
 }
 
-/// Replaces the file atomically and durably.
+/// Replaces the file with one that holds `text`, atomically and durably.
+///
+/// # Errors
+/// Fails if the file cannot be written. It then has either its old content or the new one.
 pub fn store_text(path: &Path, text: &str) -> anyhow::Result<()> {
-    let new: PathBuf = path.with_extension("new");
-    let written = std::fs::write(&new, text).and_then(|()| std::fs::File::open(&new)?.sync_all());
-    written.with_context(|| format!("{} cannot be written", path.display()))?;
-    rename(&new, path)
+    let error_context = || format!("{} cannot be written", path.display());
+    let temporary_path = path.with_extension("new");
+    fs::write(&temporary_path, text).with_context(error_context)?;
+    sync_path(&temporary_path).with_context(error_context)?;
+    rename(&temporary_path, path)
 }
 
 /// Moves a file or a directory, durably.
+///
+/// # Errors
+/// Fails if the move fails, or the target's directory cannot be synced.
 pub fn rename(from: &Path, to: &Path) -> anyhow::Result<()> {
-    let moved = std::fs::rename(from, to).and_then(|()| sync_parent(to));
-    moved.with_context(|| format!("{} cannot be written", to.display()))
+    let error_context = || format!("{} cannot be written", to.display());
+    fs::rename(from, to).with_context(error_context)?;
+    sync_parent(to).with_context(error_context)
 }
 
 /// Removes a file or a directory durably, if it exists.
+///
+/// # Errors
+/// Fails if the removal fails, or the parent directory cannot be synced.
 pub fn remove(path: &Path) -> anyhow::Result<()> {
-    let removed = match path.is_dir() {
-        true => std::fs::remove_dir_all(path),
-        false => std::fs::remove_file(path),
-    };
-    match removed.and_then(|()| sync_parent(path)) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        removed => removed.with_context(|| format!("{} cannot be removed", path.display())),
+    match remove_and_sync(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        outcome => outcome.with_context(|| format!("{} cannot be removed", path.display())),
     }
 }
 
-fn sync_parent(path: &Path) -> std::io::Result<()> {
-    path.parent()
-        .map_or(Ok(()), |parent| std::fs::File::open(parent)?.sync_all())
+fn remove_and_sync(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        fs::remove_dir_all(path)?;
+    } else {
+        fs::remove_file(path)?;
+    }
+    sync_parent(path)
+}
+
+/// Reads a text file; `None` if it does not exist.
+fn read_if_exists(path: &Path) -> anyhow::Result<Option<String>> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).with_context(|| format!("{} cannot be read", path.display())),
+    }
+}
+
+/// Syncs the directory that contains `path`, which makes a rename or a removal in it durable.
+fn sync_parent(path: &Path) -> io::Result<()> {
+    match path.parent() {
+        Some(parent) => sync_path(parent),
+        None => Ok(()),
+    }
+}
+
+/// Syncs a file or a directory to the disk.
+fn sync_path(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
 }
 
 #[cfg(test)]

@@ -9,59 +9,73 @@ use std::path::Path;
 use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate};
 use rustix::io::{ReadWriteFlags, preadv2};
 
-/// Reads as much as the page cache has. Fails with `WouldBlock` if it has nothing.
+/// The alignment that direct IO needs for buffers and lengths, in bytes.
+const DIRECT_IO_BLOCK_LEN: usize = 4 << 10;
+
+/// Reads from `offset` as many bytes as the page cache has, without waiting for the disk. Returns
+/// their number.
+///
+/// # Errors
+/// Fails with `WouldBlock` if the page cache has none of the bytes, or with the read's error.
 pub fn read_cached(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-    Ok(preadv2(
-        file,
-        &mut [IoSliceMut::new(buffer)],
-        offset,
-        ReadWriteFlags::NOWAIT,
-    )?)
+    let mut buffers = [IoSliceMut::new(buffer)];
+    let read_len = preadv2(file, &mut buffers, offset, ReadWriteFlags::NOWAIT)?;
+    Ok(read_len)
 }
 
-/// Makes the kernel read these bytes into the page cache, and does not wait for that.
+/// Makes the kernel read `len` bytes from `offset` into the page cache, and does not wait for that.
+/// A `len` of 0 means the rest of the file.
+///
+/// # Errors
+/// Fails if the kernel refuses the advice for this kind of file.
 pub fn prefetch(file: &File, offset: u64, len: u64) -> io::Result<()> {
-    Ok(fadvise(
-        file,
-        offset,
-        NonZeroU64::new(len),
-        Advice::WillNeed,
-    )?)
+    fadvise(file, offset, NonZeroU64::new(len), Advice::WillNeed)?;
+    Ok(())
 }
 
-/// Advises the kernel to remove the file from the page cache.
+/// Advises the kernel to remove the file from the page cache. A failure is ignored.
 pub fn evict(file: &File) {
     let _ = fadvise(file, 0, None, Advice::DontNeed);
 }
 
-/// Gives the file `len` bytes of the disk without writing them.
+/// Reserves disk space for the file's first `len` bytes, without writing them.
+///
+/// # Errors
+/// Fails if the disk is full, or the file system cannot reserve space.
 pub fn allocate(file: &File, len: u64) -> io::Result<()> {
-    Ok(fallocate(file, FallocateFlags::empty(), 0, len)?)
+    fallocate(file, FallocateFlags::empty(), 0, len)?;
+    Ok(())
 }
 
-/// Frees the whole blocks among these bytes.
+/// Frees the whole disk blocks within `len` bytes from `offset`. The range then reads as zeros, and
+/// the file keeps its length.
+///
+/// # Errors
+/// Fails if the file system does not support holes, or with an IO error.
 pub fn punch_hole(file: &File, offset: u64, len: u64) -> io::Result<()> {
-    Ok(fallocate(
-        file,
-        FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
-        offset,
-        len,
-    )?)
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    fallocate(file, flags, offset, len)?;
+    Ok(())
 }
 
-/// Whether the file system supports direct IO. Network and FUSE file systems may not.
-pub fn supports_direct_io(path: &Path) -> bool {
-    const BLOCK: usize = 4 << 10;
-    let block = vec![0; 2 * BLOCK];
-    let begin = block.as_ptr().align_offset(BLOCK);
-    let flags = (OFlags::TMPFILE | OFlags::DIRECT).bits().cast_signed();
-    let written = block.get(begin..begin + BLOCK).map(|block| {
-        let file = OpenOptions::new()
-            .write(true)
-            .mode(0o600)
-            .custom_flags(flags)
-            .open(path);
-        file.and_then(|mut file| file.write_all(block))
-    });
-    matches!(written, Some(Ok(())))
+/// Finds out whether the file system of a directory supports direct IO, by writing a block to a
+/// temporary file in it. Network and FUSE file systems may not.
+pub fn supports_direct_io(directory: &Path) -> bool {
+    // A buffer of two blocks contains one that is aligned.
+    let buffer = vec![0; 2 * DIRECT_IO_BLOCK_LEN];
+    let start = buffer.as_ptr().align_offset(DIRECT_IO_BLOCK_LEN);
+    let Some(aligned_block) = buffer.get(start..start + DIRECT_IO_BLOCK_LEN) else {
+        return false;
+    };
+
+    let flags = OFlags::TMPFILE | OFlags::DIRECT;
+    let mut options = OpenOptions::new();
+    options
+        .write(true)
+        .mode(0o600)
+        .custom_flags(flags.bits().cast_signed());
+    let Ok(mut file) = options.open(directory) else {
+        return false;
+    };
+    file.write_all(aligned_block).is_ok()
 }

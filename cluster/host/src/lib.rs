@@ -22,17 +22,18 @@ pub fn wall_ms() -> u64 {
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The system's uptime, including suspend.
+/// The system's uptime in milliseconds, including the time for which it was suspended.
 pub fn up_ms() -> u64 {
-    read_ms(ClockId::Boottime)
+    read_clock_ms(ClockId::Boottime)
 }
 
-/// The processor time of this thread.
+/// The processor time that the calling thread has used, in milliseconds.
 pub fn thread_cpu_ms() -> u64 {
-    read_ms(ClockId::ThreadCPUTime)
+    read_clock_ms(ClockId::ThreadCPUTime)
 }
 
-fn read_ms(clock: ClockId) -> u64 {
+fn read_clock_ms(clock: ClockId) -> u64 {
     let time = clock_gettime(clock);
-    (time.tv_sec * 1_000 + time.tv_nsec / 1_000_000).cast_unsigned()
+    let time_ms = time.tv_sec * 1_000 + time.tv_nsec / 1_000_000;
+    time_ms.cast_unsigned()
 }

@@ -2,92 +2,131 @@
 //! time.
 
 use std::fs;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 
-/// The unit of processor times in `/proc`, whatever the machine.
+/// The length of a clock tick, the unit of processor times in `/proc`. It is the same on all
+/// machines.
 const TICK_MS: u64 = 10;
+
+// The numbers of the fields in `/proc/<pid>/stat`, counted from 1 as in proc(5).
+const STATE_FIELD: usize = 3;
+const USER_TIME_FIELD: usize = 14;
+const SYSTEM_TIME_FIELD: usize = 15;
+const THREAD_COUNT_FIELD: usize = 20;
+const START_TIME_FIELD: usize = 22;
 
 /// A thread or a process, with the processor time that it has used.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 pub struct Task {
+    /// The name of the thread or of the program, as the kernel has truncated it.
     pub name: String,
+    /// The thread id or process id.
     pub id: u64,
+    /// The processor time in user mode, in milliseconds.
     pub user_ms: u64,
+    /// The processor time in the kernel, in milliseconds.
     pub system_ms: u64,
 }
 
 impl Task {
-    /// `None` if there is no such process.
+    /// Reads the name and the processor times of a process. Returns `None` if there is no such
+    /// process.
     pub fn of_process(pid: u32) -> Option<Self> {
-        Self::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+        Self::parse(&read_stat(pid)?)
     }
 
+    /// Parses the content of a `stat` file in `/proc`.
     fn parse(stat: &str) -> Option<Self> {
-        let (id, rest) = stat.split_once(" (")?;
-        let (name, rest) = rest.rsplit_once(") ")?;
-        let mut ticks = rest.split_whitespace().skip(11).map(str::parse::<u64>);
-        let mut ms = || Some(ticks.next()?.ok()? * TICK_MS);
+        let (id, after_id) = stat.split_once(" (")?;
+        let (name, _) = after_id.rsplit_once(") ")?;
         Some(Self {
             id: id.parse().ok()?,
             name: name.to_owned(),
-            user_ms: ms()?,
-            system_ms: ms()?,
+            user_ms: stat_number(stat, USER_TIME_FIELD)? * TICK_MS,
+            system_ms: stat_number(stat, SYSTEM_TIME_FIELD)? * TICK_MS,
         })
     }
 }
 
-/// The threads of this process, by their names.
+/// Returns the threads of this process, sorted by name. Skips those that cannot be read.
 pub fn threads() -> Vec<Task> {
-    let tasks = fs::read_dir("/proc/self/task")
-        .into_iter()
-        .flatten()
-        .flatten();
-    let stats = tasks.filter_map(|task| fs::read_to_string(task.path().join("stat")).ok());
-    let mut threads = Vec::from_iter(stats.filter_map(|stat| Task::parse(&stat)));
+    let Ok(entries) = fs::read_dir("/proc/self/task") else {
+        return Vec::new();
+    };
+
+    let mut threads = Vec::new();
+    for entry in entries.flatten() {
+        // A thread may have ended since it was listed.
+        let Ok(stat) = fs::read_to_string(entry.path().join("stat")) else {
+            continue;
+        };
+        if let Some(thread) = Task::parse(&stat) {
+            threads.push(thread);
+        }
+    }
     threads.sort();
     threads
 }
 
-/// The program that this process runs, even if its file has been replaced by another build.
+/// Returns a path to the program that this process runs, even if its file has been replaced by
+/// another build.
 pub fn program() -> PathBuf {
-    let running = PathBuf::from("/proc/self/exe");
-    let same_file = |path: &PathBuf| {
-        use std::os::unix::fs::MetadataExt as _;
-        let own = fs::metadata(&running).ok()?;
-        let other = fs::metadata(path).ok()?;
-        Some((own.dev(), own.ino()) == (other.dev(), other.ino()))
-    };
+    let running_program = PathBuf::from("/proc/self/exe");
     // Prefer the program's own path, because the operating system derives the process's name from
     // it.
-    let named = std::env::current_exe().ok();
-    named
-        .filter(|path| same_file(path).unwrap_or(false))
-        .unwrap_or(running)
+    match std::env::current_exe() {
+        Ok(path) if is_same_file(&running_program, &path) => path,
+        Ok(_) | Err(_) => running_program,
+    }
 }
 
-/// The start time of a process, in clock ticks since the system's start. `None` if there is no such
-/// process, or only a zombie.
+/// Whether both paths exist and lead to the same inode.
+fn is_same_file(first: &Path, second: &Path) -> bool {
+    match (fs::metadata(first), fs::metadata(second)) {
+        (Ok(first), Ok(second)) => first.dev() == second.dev() && first.ino() == second.ino(),
+        _ => false,
+    }
+}
+
+/// Returns the start time of a process, in clock ticks since the system's start. Returns `None` if
+/// there is no such process, or only a zombie.
 pub fn started(pid: u32) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    parse(&stat)
+    parse_start_time(&read_stat(pid)?)
 }
 
-/// The name of this machine; empty if it cannot be read.
+/// Returns the name of this machine; empty if it cannot be read.
 pub fn host_name() -> String {
-    fs::read_to_string("/proc/sys/kernel/hostname")
-        .map_or_else(|_| String::new(), |name| name.trim().to_owned())
+    let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    name.trim().to_owned()
 }
 
-fn parse(stat: &str) -> Option<u64> {
-    // The process name, in parentheses, may contain any character, so split at the last `)`.
-    let (_, rest) = stat.rsplit_once(')')?;
-    let mut fields = rest.split_whitespace();
-    let state = fields.next()?;
-    let threads: u64 = fields.nth(16)?.parse().ok()?;
+fn read_stat(pid: u32) -> Option<String> {
+    fs::read_to_string(format!("/proc/{pid}/stat")).ok()
+}
+
+/// Returns the start time in the content of a `stat` file, or `None` if the process has ended.
+fn parse_start_time(stat: &str) -> Option<u64> {
+    let is_zombie_or_dead = matches!(stat_field(stat, STATE_FIELD)?, "Z" | "X" | "x");
+    let thread_count = stat_number(stat, THREAD_COUNT_FIELD)?;
     // The main thread is a zombie while the others are still ending, and hold the process's ports
     // and locks.
-    let has_ended = matches!(state, "Z" | "X" | "x") && threads <= 1;
-    (!has_ended).then(|| fields.nth(1)?.parse().ok())?
+    if is_zombie_or_dead && thread_count <= 1 {
+        return None;
+    }
+    stat_number(stat, START_TIME_FIELD)
+}
+
+/// Returns a field in the content of a `stat` file. `field` is [`STATE_FIELD`] or a later one.
+fn stat_field(stat: &str, field: usize) -> Option<&str> {
+    // The process name, in parentheses, may contain any character, so split at the last `)`.
+    let (_, after_name) = stat.rsplit_once(')')?;
+    after_name.split_whitespace().nth(field - STATE_FIELD)
+}
+
+/// Parses a numeric field in the content of a `stat` file.
+fn stat_number(stat: &str, field: usize) -> Option<u64> {
+    stat_field(stat, field)?.parse().ok()
 }
 
 #[cfg(test)]
@@ -115,9 +154,9 @@ mod tests {
         let line = |state: &str, threads: u8| {
             format!("7 (a ) b) {state} 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 {threads} 18 4711 20")
         };
-        assert_eq!(parse(&line("S", 1)), Some(4_711));
-        assert_eq!(parse(&line("Z", 2)), Some(4_711));
-        assert_eq!(parse(&line("Z", 1)), None);
-        assert_eq!(parse(""), None);
+        assert_eq!(parse_start_time(&line("S", 1)), Some(4_711));
+        assert_eq!(parse_start_time(&line("Z", 2)), Some(4_711));
+        assert_eq!(parse_start_time(&line("Z", 1)), None);
+        assert_eq!(parse_start_time(""), None);
     }
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 pub enum Watermark {
     /// Thousandths of the total memory.
     Part(u16),
+    /// A fixed number of bytes.
     Bytes(u64),
 }
 
@@ -15,39 +16,44 @@ impl Watermark {
     /// The limit in bytes. `None` if the limit is relative and the `total` memory is unknown.
     pub fn bytes(self, total: impl FnOnce() -> Option<u64>) -> Option<u64> {
         match self {
-            Self::Part(part) => Some(total()? / 1_000 * u64::from(part)),
+            Self::Part(thousandths) => Some(total()? / 1_000 * u64::from(thousandths)),
             Self::Bytes(bytes) => Some(bytes),
         }
     }
 }
 
-/// Resident memory of this process, as the kernel counts it.
+/// The resident memory of this process in bytes, as the kernel counts it.
 pub fn resident_bytes() -> Option<u64> {
-    kilobytes(&fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    parse_size_bytes(&status, "VmRSS:")
 }
 
-/// Number of open file descriptors of this process, and its limit.
+/// Returns the number of this process's open file descriptors, and then their limit.
 pub fn descriptors() -> (u64, u64) {
-    let open = fs::read_dir("/proc/self/fd").map_or(0, |open| open.count() as u64);
-    let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    let line = limits
-        .lines()
-        .find_map(|line| line.strip_prefix("Max open files"));
-    let most = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
+    let listed_count = fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64);
+    let limit = descriptor_limit().unwrap_or(listed_count);
     // Do not count the descriptor that was opened to list `/proc/self/fd`.
-    (open.saturating_sub(1), most.unwrap_or(open))
+    (listed_count.saturating_sub(1), limit)
+}
+
+/// The soft limit for this process's open files; `None` if there is none or it cannot be read.
+fn descriptor_limit() -> Option<u64> {
+    let limits = fs::read_to_string("/proc/self/limits").ok()?;
+    let columns = labeled_value(&limits, "Max open files")?;
+    let soft_limit = columns.split_whitespace().next()?;
+    soft_limit.parse().ok()
 }
 
 /// The operating system's name, such as `Linux`.
 pub fn system() -> String {
-    let name = fs::read_to_string("/proc/sys/kernel/ostype");
-    name.map_or_else(
-        |_| std::env::consts::OS.to_owned(),
-        |name| name.trim().to_owned(),
-    )
+    match fs::read_to_string("/proc/sys/kernel/ostype") {
+        Ok(name) => name.trim().to_owned(),
+        Err(_) => std::env::consts::OS.to_owned(),
+    }
 }
 
-/// Whether a socket for all IPv6 addresses takes no IPv4.
+/// Whether, by the system's default, a socket that listens on all IPv6 addresses accepts no IPv4
+/// connections.
 pub fn is_ipv6_only() -> bool {
     fs::read_to_string("/proc/sys/net/ipv6/bindv6only").is_ok_and(|text| text.trim() == "1")
 }
@@ -63,39 +69,47 @@ pub struct Load {
     pub run_queue: u64,
 }
 
+/// Reads the current thread counts of this process and this machine.
 pub fn load() -> Load {
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let status = read("/proc/self/status");
-    let threads = status
-        .lines()
-        .find_map(|line| line.strip_prefix("Threads:"));
-    let average = read("/proc/loadavg");
-    let runnable = average
-        .split_whitespace()
-        .nth(3)
-        .and_then(|part| part.split('/').next());
-    let number = |text: Option<&str>| {
-        text.and_then(|text| text.trim().parse::<u64>().ok())
-            .unwrap_or(0)
-    };
     Load {
-        threads: number(threads),
-        threads_max: number(Some(&read("/proc/sys/kernel/threads-max"))),
-        run_queue: number(runnable).saturating_sub(1),
+        threads: thread_count().unwrap_or(0),
+        threads_max: read_number(Path::new("/proc/sys/kernel/threads-max")).unwrap_or(0),
+        // The calling thread is always runnable.
+        run_queue: runnable_thread_count().unwrap_or(0).saturating_sub(1),
     }
 }
 
-/// Memory available to this process: the machine's, or the limit of its control group if that is
-/// lower.
-pub fn memory_bytes() -> Option<u64> {
-    let machine = kilobytes(&fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")?;
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limits =
-        limit_files(&groups).filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
-    Some(limits.fold(machine, u64::min))
+/// The number of this process's threads.
+fn thread_count() -> Option<u64> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    labeled_value(&status, "Threads:")?.parse().ok()
 }
 
-/// Size of the file system of `path`.
+/// The number of threads on this machine that run or wait for a processor.
+fn runnable_thread_count() -> Option<u64> {
+    // The file reads like `0.20 0.18 0.12 1/80 11206`, where 1 of 80 threads is runnable.
+    let load_average = fs::read_to_string("/proc/loadavg").ok()?;
+    let thread_counts = load_average.split_whitespace().nth(3)?;
+    let runnable_count = thread_counts.split('/').next()?;
+    runnable_count.parse().ok()
+}
+
+/// The memory available to this process, in bytes: the machine's, or the limit of its control group
+/// if that is lower.
+pub fn memory_bytes() -> Option<u64> {
+    let memory_info = fs::read_to_string("/proc/meminfo").ok()?;
+    let mut available_bytes = parse_size_bytes(&memory_info, "MemTotal:")?;
+
+    let control_groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    for file in memory_limit_files(&control_groups) {
+        if let Some(limit_bytes) = read_number(&file) {
+            available_bytes = available_bytes.min(limit_bytes);
+        }
+    }
+    Some(available_bytes)
+}
+
+/// The size of the file system of `path`, in bytes.
 pub fn disk_bytes(path: &Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(path).ok()?;
     disk.f_blocks.checked_mul(disk.f_frsize)
@@ -115,42 +129,54 @@ pub fn is_in_memory(path: &Path) -> bool {
 
 /// Bytes that this process has caused to be written to disks since its start.
 pub fn written_bytes() -> Option<u64> {
-    let io = fs::read_to_string("/proc/self/io").ok()?;
-    let line = io
-        .lines()
-        .find_map(|line| line.strip_prefix("write_bytes:"))?;
-    line.trim().parse().ok()
+    let io_counters = fs::read_to_string("/proc/self/io").ok()?;
+    labeled_value(&io_counters, "write_bytes:")?.parse().ok()
 }
 
-/// The files with the memory limits of these control groups and of their ancestors, in versions 1
-/// and 2. A container may see its own group as the root, so some of them need not exist.
-fn limit_files(groups: &str) -> impl Iterator<Item = PathBuf> {
-    let of_line = groups.lines().filter_map(|line| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
-            _ if controllers.split(',').any(|name| name == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
-            }
-            _ => return None,
+/// Returns the files with the memory limits of a process's control groups and of their ancestors,
+/// in cgroup versions 1 and 2. `control_groups` is the content of `/proc/self/cgroup`.
+///
+/// A container may see its own group as the root, so some of the files need not exist.
+fn memory_limit_files(control_groups: &str) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for line in control_groups.lines() {
+        // A line reads `id:controllers:path`. Version 2 lists no controllers.
+        let fields: Vec<&str> = line.splitn(3, ':').collect();
+        let [_id, controllers, path] = fields[..] else {
+            continue;
         };
-        Some(
-            Path::new(path.trim_start_matches('/'))
-                .ancestors()
-                .map(move |group| Path::new(root).join(group).join(file)),
-        )
-    });
-    of_line.flatten()
+        let (mount_point, file_name) = if controllers.is_empty() {
+            ("/sys/fs/cgroup", "memory.max")
+        } else if controllers.split(',').any(|name| name == "memory") {
+            ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+        } else {
+            continue;
+        };
+
+        let group = Path::new(path.trim_start_matches('/'));
+        for ancestor in group.ancestors() {
+            files.push(Path::new(mount_point).join(ancestor).join(file_name));
+        }
+    }
+    files
 }
 
-fn kilobytes(text: &str, name: &str) -> Option<u64> {
-    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-    line.trim()
-        .strip_suffix("kB")?
-        .trim()
-        .parse::<u64>()
-        .ok()?
-        .checked_mul(1_024)
+/// Reads a file that holds one number. Returns `None` if it is missing or holds something else.
+fn read_number(path: &Path) -> Option<u64> {
+    fs::read_to_string(path).ok()?.trim().parse().ok()
+}
+
+/// Finds the first line that begins with `label`, and returns the rest of it, trimmed.
+fn labeled_value<'a>(text: &'a str, label: &str) -> Option<&'a str> {
+    let value = text.lines().find_map(|line| line.strip_prefix(label))?;
+    Some(value.trim())
+}
+
+/// Finds a line such as `VmRSS:  1234 kB` by its label, and returns its size in bytes.
+fn parse_size_bytes(text: &str, label: &str) -> Option<u64> {
+    let number = labeled_value(text, label)?.strip_suffix("kB")?;
+    let kibibytes: u64 = number.trim().parse().ok()?;
+    kibibytes.checked_mul(1_024)
 }
 
 #[cfg(test)]
@@ -172,13 +198,11 @@ mod tests {
             ("0::/b\n", two.to_vec()),
             ("9:cpu,memory:/a\n0::/b\n", [one, two].concat()),
         ] {
-            let expected = files
+            let expected: Vec<PathBuf> = files
                 .iter()
-                .map(|file| Path::new("/sys/fs/cgroup").join(file));
-            assert_eq!(
-                Vec::from_iter(limit_files(groups)),
-                Vec::from_iter(expected)
-            );
+                .map(|file| Path::new("/sys/fs/cgroup").join(file))
+                .collect();
+            assert_eq!(memory_limit_files(groups), expected);
         }
     }
 }

@@ -20,93 +20,130 @@ const DIFFERENT_CRL_SCOPE: i32 = 44;
 const CA_MD_TOO_WEAK: i32 = 68;
 const INVALID_CA: i32 = 79;
 
-/// A TLS session's slot for the sentence that names the refused certificate and the reason.
-pub(super) static REFUSAL: LazyLock<Index<Ssl, OnceLock<String>>> =
+/// The index of a TLS session's slot for the sentence that names a refused certificate and the
+/// reason.
+pub(super) static REFUSAL_SLOT: LazyLock<Index<Ssl, OnceLock<String>>> =
     LazyLock::new(|| Ssl::new_ex_index().expect("it only fails without memory"));
 
-/// Whether verification continues. OpenSSL asks at each fault, and for each certificate that
-/// `is_valid`.
-pub(super) fn accepts(
-    is_valid: bool,
-    store: &mut X509StoreContextRef,
-    check: CrlCheck,
-    allows_pinning: bool,
-) -> bool {
-    let depth = store.error_depth() as usize;
-    let is_root = !allows_pinning && store.chain().is_some_and(|chain| chain.len() == depth + 1);
-    let is_accepted = match store.error().as_raw() {
-        _ if is_valid => !(is_root && depth == 0),
-        UNABLE_TO_GET_CRL | CRL_NOT_YET_VALID | CRL_HAS_EXPIRED | DIFFERENT_CRL_SCOPE => {
-            check == CrlCheck::BestEffort
+/// The settings that decide which faults in the other end's certificates are tolerated.
+#[derive(Clone, Copy)]
+pub(super) struct VerifyPolicy {
+    pub(super) crl_check: CrlCheck,
+    /// Whether a certificate that is not a root may be a trust anchor, even the other end's own.
+    pub(super) allows_pinning: bool,
+}
+
+impl VerifyPolicy {
+    /// OpenSSL's verify callback: returns whether the verification continues, and otherwise records
+    /// why not. OpenSSL calls it at each fault, and with `is_valid` for each certificate that
+    /// passes.
+    pub(super) fn verify(self, is_valid: bool, store: &mut X509StoreContextRef) -> bool {
+        if self.accepts(is_valid, store) {
+            store.set_error(X509VerifyResult::OK);
+            return true;
         }
-        // Older private authorities still sign with SHA-1.
-        CA_MD_TOO_WEAK => store.current_cert().is_some_and(is_signed_with_sha1),
-        // Hand-made roots often do not say that they are authorities. An untrusted one was refused
-        // before this check.
-        INVALID_CA | INVALID_PURPOSE => {
-            is_root && store.current_cert().is_some_and(is_unconstrained)
-        }
-        _ => false,
-    };
-    if is_accepted {
-        store.set_error(X509VerifyResult::OK);
-    } else if let Some(session) = X509StoreContext::ssl_idx()
-        .ok()
-        .and_then(|index| store.ex_data(index))
-        && let Some(slot) = session.ex_data(*REFUSAL)
-        && let Some(leaf) = store.chain().and_then(|chain| chain.get(0))
-    {
+
         let reason = if is_valid {
             "self-signed certificate"
         } else {
             store.error().error_string()
         };
-        let faulty = store.current_cert().filter(|_| depth > 0);
-        let place = faulty
-            .map(|faulty| format!(" (at {})", name(faulty.subject_name())))
-            .unwrap_or_default();
-        slot.get_or_init(|| refusal(leaf, &format!("{reason}{place}")));
+        record_refusal(store, reason);
+        false
     }
-    is_accepted
+
+    /// Whether the certificate that is being checked is acceptable, despite its fault if it has
+    /// one.
+    fn accepts(self, is_valid: bool, store: &X509StoreContextRef) -> bool {
+        let depth = store.error_depth() as usize;
+        let is_last_in_chain = store.chain().is_some_and(|chain| chain.len() == depth + 1);
+        let is_root = is_last_in_chain && !self.allows_pinning;
+        if is_valid {
+            // Without pinning, the other end's own certificate must not be the trusted root.
+            let is_self_signed_leaf = is_root && depth == 0;
+            return !is_self_signed_leaf;
+        }
+
+        match store.error().as_raw() {
+            UNABLE_TO_GET_CRL | CRL_NOT_YET_VALID | CRL_HAS_EXPIRED | DIFFERENT_CRL_SCOPE => {
+                self.crl_check == CrlCheck::BestEffort
+            }
+            // Older private authorities still sign with SHA-1.
+            CA_MD_TOO_WEAK => store.current_cert().is_some_and(is_signed_with_sha1),
+            // Hand-made roots often do not say that they are authorities. An untrusted one was
+            // refused before this check.
+            INVALID_CA | INVALID_PURPOSE => {
+                is_root && store.current_cert().is_some_and(is_unconstrained)
+            }
+            _ => false,
+        }
+    }
 }
 
-pub(super) fn refusal(leaf: &X509Ref, reason: &str) -> String {
+/// Stores why the other end's certificate is refused in the TLS session's [`REFUSAL_SLOT`], unless
+/// an earlier refusal is there.
+fn record_refusal(store: &X509StoreContextRef, reason: &str) {
+    let Some(slot) = refusal_slot(store) else {
+        return;
+    };
+    let Some(leaf) = store.chain().and_then(|chain| chain.get(0)) else {
+        return;
+    };
+
+    // If the fault is in an issuer's certificate, name that one too.
+    let full_reason = match store.current_cert() {
+        Some(issuer) if store.error_depth() > 0 => {
+            format!("{reason} (at {})", format_name(issuer.subject_name()))
+        }
+        Some(_) | None => reason.to_owned(),
+    };
+    slot.get_or_init(|| describe_refusal(leaf, &full_reason));
+}
+
+/// Returns the [`REFUSAL_SLOT`] of the TLS session whose certificates `store` verifies.
+fn refusal_slot(store: &X509StoreContextRef) -> Option<&OnceLock<String>> {
+    let session_index = X509StoreContext::ssl_idx().ok()?;
+    let session = store.ex_data(session_index)?;
+    session.ex_data(*REFUSAL_SLOT)
+}
+
+/// Builds the sentence that names a refused certificate, its issuer and the reason.
+pub(super) fn describe_refusal(leaf: &X509Ref, reason: &str) -> String {
     format!(
         "the certificate {} from {} is refused: {reason}",
-        name(leaf.subject_name()),
-        name(leaf.issuer_name())
+        format_name(leaf.subject_name()),
+        format_name(leaf.issuer_name())
     )
 }
 
-/// Whether a certificate says nothing about its uses. The bindings show extensions only as text.
+/// Whether a certificate says nothing about its uses.
 fn is_unconstrained(certificate: &X509Ref) -> bool {
-    let is_constrained =
-        |text: &str| text.contains("Basic Constraints") || text.contains("Key Usage");
-    certificate
-        .to_text()
-        .is_ok_and(|text| !is_constrained(&String::from_utf8_lossy(&text)))
+    // The bindings show extensions only as text.
+    let Ok(text) = certificate.to_text() else {
+        return false;
+    };
+    let text = String::from_utf8_lossy(&text);
+    !text.contains("Basic Constraints") && !text.contains("Key Usage")
 }
 
 pub(super) fn is_signed_with_sha1(certificate: &X509Ref) -> bool {
-    let algorithms = certificate
-        .signature_algorithm()
-        .object()
-        .nid()
-        .signature_algorithms();
-    algorithms.is_some_and(|algorithms| algorithms.digest == Nid::SHA1)
+    let signature_id = certificate.signature_algorithm().object().nid();
+    signature_id
+        .signature_algorithms()
+        .is_some_and(|algorithms| algorithms.digest == Nid::SHA1)
 }
 
-/// A distinguished name for the log. A stranger chooses it, so it is escaped and truncated.
-fn name(name: &X509NameRef) -> String {
-    let parts = name.entries().map(|entry| {
+/// Formats a distinguished name for the log. A stranger chooses it, so it is escaped, and truncated
+/// to 255 characters.
+fn format_name(name: &X509NameRef) -> String {
+    let mut attributes = Vec::new();
+    for entry in name.entries() {
+        let key = entry.object().nid().short_name().unwrap_or("?");
         let value = String::from_utf8_lossy(entry.data().as_slice());
-        format!(
-            "{}={}",
-            entry.object().nid().short_name().unwrap_or("?"),
-            value.escape_debug()
-        )
-    });
-    let mut parts: Vec<_> = parts.collect();
-    parts.reverse();
-    format!("'{:.255}'", parts.join(","))
+        attributes.push(format!("{key}={}", value.escape_debug()));
+    }
+
+    // The usual notation begins with the last attribute.
+    attributes.reverse();
+    format!("'{:.255}'", attributes.join(","))
 }

@@ -10,6 +10,7 @@
 //! Only `boot` and its files know the store and the transport; the rest of the broker gets handles
 //! for what it needs.
 
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ use warren_host::data_dir::{CLUSTER_SIZE, FORMAT};
 use warren_session::logins::Logins;
 
 use self::data::Data;
-use self::node::Node;
+use self::node::{JoinOutcome, Node};
 use crate::process::terminated;
 use crate::{cluster_port, protocols, renewal, startup};
 
@@ -41,10 +42,10 @@ pub use self::data::{NewerFormat, open_replicas};
 
 /// How long systemd is kept waiting for a node that cannot serve yet. Whoever starts the nodes of a
 /// cluster one after the other must get to the next one.
-const PATIENCE: Duration = Duration::from_secs(10);
+const SYSTEMD_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// How often a node that waits for its cluster looks why. Nodes that are started together find each
-/// other sooner.
+/// How often a node that waits for its cluster checks why there is no quorum. Nodes that are
+/// started together find each other before the first check.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs the node until a signal or an operator stops it. Returns the [`Stage`] in which the process
@@ -58,65 +59,101 @@ pub fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> {
     }
 }
 
+/// Starts the node, lets it serve clients or leave its cluster as `stage` says, and stops it.
+/// Returns the stage in which the process restarts, or `None` if the process should end.
 async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> {
     // Read the certificates first: the operator has to fix invalid files before the node can do
     // anything else.
     let certificates = Certificates::read(&config)?;
     actix::spawn(renewal::watch(certificates.all())?);
-    let impatience = actix::spawn(async {
-        tokio::time::sleep(PATIENCE).await;
-        startup::notify("waits for the other nodes of its cluster");
+    let systemd_timer = actix::spawn(async {
+        tokio::time::sleep(SYSTEMD_WAIT_MAX).await;
+        startup::notify_systemd("waits for the other nodes of its cluster");
     });
+
     // The first process of a container only gets the signals that it listens for, and joining may
     // take any time.
     let mut signal = Box::pin(terminated());
     let data = tokio::select! {
         biased;
-        signal = &mut signal => return signal.map(|()| None),
+        result = &mut signal => return result.map(|()| None),
         data = Data::open(&config, &certificates) => data?,
     };
+
     let (actions_tx, actions_rx) = actions::channel();
     let node = Node::start(&config, &certificates, data, actions_tx)?;
     let mut shutdown = ShutdownSignal {
         signal,
         admin: node.admin.clone(),
     };
-    let reporter = actix::spawn(report_quorum_loss(node.admin.clone()));
-    let (is_member, mut next) = tokio::select! {
-        is_member = node.join(&config), if stage != Stage::Leaves => (is_member?, None),
-        next = node.leave(&config, &certificates), if stage == Stage::Leaves => (false, next),
-        next = shutdown.next() => (false, next?),
-    };
-    impatience.abort();
-    reporter.abort();
-    if is_member {
-        if let Err(error) = protocols::check_stores(&node.admin.catalog()) {
-            node.stop().await?;
-            return Err(error.into());
+
+    let quorum_reporter = actix::spawn(report_quorum_loss(node.admin.clone()));
+    let is_leaving = stage == Stage::Leaves;
+    let after_start = tokio::select! {
+        outcome = node.join(&config), if !is_leaving => match outcome? {
+            JoinOutcome::Member => AfterStart::Serve,
+            JoinOutcome::NodeStopped => AfterStart::Stop { next_stage: None },
+        },
+        next_stage = node.leave(&config, &certificates), if is_leaving => {
+            AfterStart::Stop { next_stage }
         }
-        let dir = &config.node.data_dir;
-        let admin = node.admin.clone();
-        data::record(dir.join(CLUSTER_SIZE), move || admin.nodes().len() as u64);
-        let admin = node.admin.clone();
-        data::record(dir.join(FORMAT), move || admin.catalog().version().into());
-        next = node
-            .serve(&config, &certificates, actions_rx, &mut shutdown)
-            .await?;
-    }
+        next_stage = shutdown.wait() => AfterStart::Stop { next_stage: next_stage? },
+    };
+    systemd_timer.abort();
+    quorum_reporter.abort();
+
+    let next_stage = match after_start {
+        AfterStart::Stop { next_stage } => next_stage,
+        AfterStart::Serve => {
+            if let Err(error) = protocols::check_stores(&node.admin.catalog()) {
+                node.stop().await?;
+                return Err(error.into());
+            }
+            keep_size_and_format_stored(&config.node.data_dir, &node.admin);
+            node.serve(&config, &certificates, actions_rx, &mut shutdown)
+                .await?
+        }
+    };
     node.stop().await?;
-    Ok(next)
+    Ok(next_stage)
 }
 
-/// Logs why the metadata have no majority of votes, and again when the reason has changed.
+/// What a node does when it no longer waits for its cluster.
+enum AfterStart {
+    /// The node is a member, and serves clients.
+    Serve,
+    /// The node stops. The process restarts in `next_stage`, or ends if there is none.
+    Stop { next_stage: Option<Stage> },
+}
+
+/// Keeps the cluster's size and format version in files of the data directory, because the next
+/// start needs them before it opens the store.
+fn keep_size_and_format_stored(data_dir: &Path, admin: &Admin) {
+    let cluster_size = {
+        let admin = admin.clone();
+        move || admin.nodes().len() as u64
+    };
+    data::keep_number_stored(data_dir.join(CLUSTER_SIZE), cluster_size);
+
+    let format_version = {
+        let admin = admin.clone();
+        move || u64::from(admin.catalog().version())
+    };
+    data::keep_number_stored(data_dir.join(FORMAT), format_version);
+}
+
+/// Logs why the metadata group has no quorum, and again whenever the reason has changed.
 async fn report_quorum_loss(admin: Admin) {
-    let mut said = None;
+    let mut previous_loss = None;
     loop {
         tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
         let loss = admin.metadata_quorum_loss().await;
-        if let Some(reason) = loss.as_deref().filter(|_| loss != said) {
+        if loss != previous_loss
+            && let Some(reason) = loss.as_deref()
+        {
             tracing::error!(reason, "the node cannot join its cluster, and waits");
         }
-        said = loss;
+        previous_loss = loss;
     }
 }
 
@@ -131,37 +168,36 @@ struct Certificates {
 }
 
 impl Certificates {
+    /// Reads the files that the configuration names, and starts the login backends.
     fn read(config: &Config) -> anyhow::Result<Self> {
         let cluster = cluster_port::credentials(&config.cluster).context("cluster.tls_*")?;
-        let read =
-            |(prefix, settings)| Credentials::read(settings).with_context(|| format!("{prefix}*"));
-        let enabled = config
-            .listeners()
-            .into_iter()
-            .filter(|listener| !listener.addresses.is_empty());
-        let listeners = enabled.map(|listener| {
-            listener
-                .tls
-                .clone()
-                .map(read)
-                .transpose()
-                .map(|tls| (listener, tls))
-        });
         let logins = warren_login::start(config)
             .map_err(|error| warren_config::Error::Usage(format!("{error:#}")))?;
+
+        let mut listeners = Vec::new();
+        for listener in config.listeners() {
+            if listener.addresses.is_empty() {
+                continue;
+            }
+            let mut credentials = None;
+            if let Some((option_prefix, settings)) = listener.tls.clone() {
+                let result = Credentials::read(settings);
+                credentials = Some(result.with_context(|| format!("{option_prefix}*"))?);
+            }
+            listeners.push((listener, credentials));
+        }
+
         Ok(Self {
             cluster,
-            listeners: listeners.collect::<Result<_, _>>()?,
+            listeners,
             logins: Arc::new(logins),
         })
     }
 
+    /// The TLS credentials of the cluster port and of all listeners.
     fn all(&self) -> Vec<Credentials> {
-        self.cluster
-            .iter()
-            .chain(self.listeners.iter().flat_map(|(_, tls)| tls))
-            .cloned()
-            .collect()
+        let of_listeners = self.listeners.iter().flat_map(|(_, tls)| tls);
+        self.cluster.iter().chain(of_listeners).cloned().collect()
     }
 }
 
@@ -174,7 +210,7 @@ struct ShutdownSignal {
 impl ShutdownSignal {
     /// Waits for a signal or an operator's command to stop, and returns what [`run`] should return.
     /// Must not be called again after it has returned.
-    async fn next(&mut self) -> anyhow::Result<Option<Stage>> {
+    async fn wait(&mut self) -> anyhow::Result<Option<Stage>> {
         tokio::select! {
             signal = &mut self.signal => signal.map(|()| None),
             order = self.admin.order() => Ok(match order {
@@ -185,11 +221,12 @@ impl ShutdownSignal {
     }
 }
 
-/// Reads the files that the configuration names, as a start would.
+/// Checks that the files which the configuration names can be read, without starting the node.
 pub fn check(config: &Config) -> anyhow::Result<()> {
     if let Some(path) = &config.definitions.path {
         std::fs::File::open(path)
             .with_context(|| format!("the definitions in {}", path.display()))?;
     }
-    Certificates::read(config).map(drop)
+    Certificates::read(config)?;
+    Ok(())
 }

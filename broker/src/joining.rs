@@ -17,14 +17,16 @@ use serde::{Deserialize, Serialize};
 use warren_admin_api::{Cause, Failure, JoinedRow, MemberRow, NoAddress, Request};
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::Peer;
-use warren_config::Config;
+use warren_config::{Config, Member};
 use warren_directory::reset;
 use warren_host::data_dir::{self, DIRECTORY, INCARNATION, JOINED, LOG, RESERVE};
 use warren_machines::metadata::Catalog;
 use warren_model::name::node_id;
 
+use crate::cluster_port;
+
 /// The pause before a node that no seed has admitted sends its join requests again.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Time limit for moving a leaving node's replicas to other nodes.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(240);
 /// Time limit for one join request.
@@ -42,13 +44,10 @@ pub struct Joined {
 }
 
 impl Joined {
-    /// The other members at the time of joining.
-    pub fn peers(&self, own: &str) -> Vec<Peer> {
-        let others = self
-            .answer
-            .members
-            .iter()
-            .filter(|member| member.name != own);
+    /// Returns the cluster's members at the time of joining, without the node called `own_name`.
+    pub fn peers(&self, own_name: &str) -> Vec<Peer> {
+        let members = &self.answer.members;
+        let others = members.iter().filter(|member| member.name != own_name);
         let peer = |member: &MemberRow| Peer {
             node: node_id(&member.name),
             name: member.name.clone(),
@@ -61,13 +60,16 @@ impl Joined {
 /// Why a node cannot join. Retrying does not help.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// The data directory contains a file that a new node does not have.
     #[error(
-        "the data directory {0} is not that of a new node, it holds {1}: only one that holds \
-         nothing can join"
+        "the data directory {data_dir} is not that of a new node, it holds {file_name}: only one \
+         that holds nothing can join"
     )]
-    NotEmpty(String, String),
+    NotEmpty { data_dir: String, file_name: String },
+    /// The configuration has no address at which the other nodes can reach this one.
     #[error(transparent)]
     NoAddress(#[from] NoAddress),
+    /// A node of the cluster has refused the join request, for the given reason.
     #[error("cannot join the cluster: {0}")]
     Refused(String),
 }
@@ -82,15 +84,22 @@ pub fn write(data_dir: &Path, joined: &Joined) -> anyhow::Result<()> {
     data_dir::store_json(&data_dir.join(JOINED), joined)
 }
 
-/// Stores the cluster's answer to a join request that has named the id `asked_id`. The cluster may
-/// have chosen a higher one.
-pub fn accept(data_dir: &Path, asked_id: u64, answer: JoinedRow) -> anyhow::Result<Joined> {
-    let data_dir_id = asked_id.max(answer.data_dir_id);
-    let incarnation = data_dir.join(INCARNATION);
-    if data_dir::stored_number(&incarnation)? < data_dir_id {
-        data_dir::store_number(&incarnation, data_dir_id)?;
+/// Stores the cluster's answer to a join request, and the data directory's id. That is
+/// `requested_id`, which the request has named, unless the cluster has chosen a higher one.
+pub fn store_answer(
+    data_dir: &Path,
+    requested_id: u64,
+    answer: JoinedRow,
+) -> anyhow::Result<Joined> {
+    let data_dir_id = requested_id.max(answer.data_dir_id);
+
+    // The id counts as the directory's first incarnation, so later ones must be greater.
+    let incarnation_file = data_dir.join(INCARNATION);
+    if data_dir::stored_number(&incarnation_file)? < data_dir_id {
+        data_dir::store_number(&incarnation_file, data_dir_id)?;
     }
     data_dir::store_number(&data_dir.join(DIRECTORY), data_dir_id)?;
+
     let joined = Joined {
         data_dir_id,
         begun: false,
@@ -104,7 +113,25 @@ pub fn accept(data_dir: &Path, asked_id: u64, answer: JoinedRow) -> anyhow::Resu
 pub fn assign_data_dir_id(data_dir: &Path) -> anyhow::Result<u64> {
     std::fs::create_dir_all(data_dir)
         .with_context(|| format!("{} cannot be made", data_dir.display()))?;
-    let ours = [
+    check_is_new(data_dir)?;
+
+    let id_file = data_dir.join(DIRECTORY);
+    let stored_id = data_dir::stored_number(&id_file)?;
+    if stored_id > 0 {
+        return Ok(stored_id);
+    }
+
+    let new_id = data_dir::next_incarnation(&data_dir.join(INCARNATION))?;
+    data_dir::store_number(&id_file, new_id)?;
+    Ok(new_id)
+}
+
+/// Checks that the data directory only has files that a node writes before its first store.
+///
+/// # Errors
+/// [`Error::NotEmpty`] if it has any other file.
+fn check_is_new(data_dir: &Path) -> anyhow::Result<()> {
+    let allowed_names = [
         INCARNATION,
         DIRECTORY,
         JOINED,
@@ -112,28 +139,28 @@ pub fn assign_data_dir_id(data_dir: &Path) -> anyhow::Result<u64> {
         reset::BLANK,
         "lost+found",
     ];
-    for held in std::fs::read_dir(data_dir)
-        .with_context(|| format!("{} cannot be listed", data_dir.display()))?
-    {
-        let name = held?.file_name().to_string_lossy().into_owned();
-        let stem = name.strip_suffix(".new").unwrap_or(&name);
-        if !ours.contains(&stem) {
-            return Err(Error::NotEmpty(data_dir.display().to_string(), name).into());
+    let entries = std::fs::read_dir(data_dir)
+        .with_context(|| format!("{} cannot be listed", data_dir.display()))?;
+
+    for entry in entries {
+        let file_name = entry?.file_name().to_string_lossy().into_owned();
+        // An interrupted write leaves its temporary file behind.
+        let final_name = file_name.strip_suffix(".new").unwrap_or(&file_name);
+        if !allowed_names.contains(&final_name) {
+            anyhow::bail!(Error::NotEmpty {
+                data_dir: data_dir.display().to_string(),
+                file_name,
+            });
         }
     }
-    let path = data_dir.join(DIRECTORY);
-    let known = data_dir::stored_number(&path)?;
-    if known > 0 {
-        return Ok(known);
-    }
-    let first = data_dir::next_incarnation(&data_dir.join(INCARNATION))?;
-    data_dir::store_number(&path, first)?;
-    Ok(first)
+    Ok(())
 }
 
-/// Returns the stored result of joining, or joins now if the node should. `None` for a founder of
-/// its cluster.
-pub async fn at_start(
+/// Joins an existing cluster if this node is new and should do so. Returns the result of joining,
+/// which may be stored from an earlier start, or `None` if the node is a founder of its cluster.
+///
+/// With the option `cluster.join`, waits until a seed admits the node.
+pub async fn join_if_new(
     config: &Config,
     tls: Option<&Credentials>,
 ) -> anyhow::Result<Option<Joined>> {
@@ -141,45 +168,27 @@ pub async fn at_start(
     if let Some(joined) = read(data_dir)? {
         return Ok(Some(joined));
     }
-    let known = config
-        .cluster
-        .seeds
-        .iter()
-        .chain(&config.rabbitmq.found.contacts);
-    let others: Vec<_> = known.filter(|seed| seed.name != config.node.name).collect();
+
+    let mut seeds = other_seeds(config);
     // As in RabbitMQ's peer discovery, every new node first looks for a cluster that exists
     // already.
-    let discovers = config.rabbitmq.config_dir.is_some();
-    let joins =
-        config.cluster.join || ((discovers || reset::is_blank(data_dir)) && !others.is_empty());
-    if !joins || data_dir.join(LOG).exists() {
+    let looks_for_cluster = || uses_peer_discovery(config) || reset::is_blank(data_dir);
+    let should_join = config.cluster.join || (looks_for_cluster() && !seeds.is_empty());
+    if !should_join || data_dir.join(LOG).exists() {
         return Ok(None);
     }
+
     let data_dir_id = assign_data_dir_id(data_dir)?;
-    let request = Request::join(
-        config,
-        data_dir_id,
-        crate::cluster_port::versions().supported(),
-    )
-    .map_err(Error::NoAddress)?;
-    let mut said = vec![String::new(); others.len()];
-    let mut has_advised = false;
+    let version = cluster_port::versions().supported();
+    let request = Request::join(config, data_dir_id, version).map_err(Error::NoAddress)?;
+
+    let mut has_logged_advice = false;
     loop {
-        for (seed, said) in others.iter().zip(&mut said) {
-            match ask(config, &seed.address.to_string(), tls.cloned(), &request).await {
-                Ok(answer) => {
-                    tracing::info!(by = seed.name, "the node has joined its cluster");
-                    return accept(data_dir, data_dir_id, answer).map(Some);
-                }
-                Err(error) if error.is_retryable() || (discovers && !config.cluster.join) => {
-                    if error.text != *said {
-                        tracing::warn!(reason = error.text, "cannot join the cluster yet");
-                        *said = error.text;
-                    }
-                }
-                Err(error) => return Err(Error::Refused(error.text).into()),
-            }
+        if let Some(answer) = ask_each_seed(config, tls, &request, &mut seeds).await? {
+            let joined = store_answer(data_dir, data_dir_id, answer)?;
+            return Ok(Some(joined));
         }
+
         if !config.cluster.join {
             // No seed has admitted this node. All seeds may be new or reset too, so bootstrap a
             // cluster with them. If a cluster turns up after all, a blank node starts over and
@@ -193,29 +202,93 @@ pub async fn at_start(
             }
             return Ok(None);
         }
-        if !std::mem::replace(&mut has_advised, true) {
-            advise(&config.node.name, discovers);
+
+        if !has_logged_advice {
+            has_logged_advice = true;
+            log_advice(config);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
-/// Logs how an operator ends the wait of a node that can only join.
-fn advise(name: &str, discovers: bool) {
-    match discovers {
-        true => tracing::warn!(
+/// Whether the node has RabbitMQ's configuration, and so finds its cluster as RabbitMQ does.
+fn uses_peer_discovery(config: &Config) -> bool {
+    config.rabbitmq.config_dir.is_some()
+}
+
+/// A node to which this one sends join requests.
+struct Seed<'a> {
+    member: &'a Member,
+    /// Why the last request to the seed has failed. The same reason is not logged twice in a row.
+    last_failure: String,
+}
+
+/// Lists the other nodes that the configuration names.
+fn other_seeds(config: &Config) -> Vec<Seed<'_>> {
+    let contacts = &config.rabbitmq.found.contacts;
+    let members = config.cluster.seeds.iter().chain(contacts);
+    members
+        .filter(|member| member.name != config.node.name)
+        .map(|member| Seed {
+            member,
+            last_failure: String::new(),
+        })
+        .collect()
+}
+
+/// Sends the join request to one seed after the other. Returns the answer of the first seed that
+/// admits this node, or `None` if none does.
+///
+/// # Errors
+/// [`Error::Refused`] if a seed refuses for good. A node that only looks for a cluster by peer
+/// discovery ignores refusals.
+async fn ask_each_seed(
+    config: &Config,
+    tls: Option<&Credentials>,
+    request: &Request,
+    seeds: &mut [Seed<'_>],
+) -> Result<Option<JoinedRow>, Error> {
+    let ignores_refusals = uses_peer_discovery(config) && !config.cluster.join;
+    for seed in seeds {
+        let address = seed.member.address.to_string();
+        let failure = match send_join_request(config, &address, tls.cloned(), request).await {
+            Ok(answer) => {
+                tracing::info!(by = seed.member.name, "the node has joined its cluster");
+                return Ok(Some(answer));
+            }
+            Err(failure) => failure,
+        };
+
+        if !failure.is_retryable() && !ignores_refusals {
+            return Err(Error::Refused(failure.text));
+        }
+        if failure.text != seed.last_failure {
+            tracing::warn!(reason = failure.text, "cannot join the cluster yet");
+            seed.last_failure = failure.text;
+        }
+    }
+    Ok(None)
+}
+
+/// Logs that the node waits for a seed to admit it, and how an operator can form a new cluster
+/// instead.
+fn log_advice(config: &Config) {
+    let name = &config.node.name;
+    if uses_peer_discovery(config) {
+        tracing::warn!(
             "{name} is not in its own list of nodes, or has cluster.join, so it waits until a \
              listed node admits it. To form a new cluster with them, add {name} to \
              cluster_formation.classic_config.nodes on all nodes. To run it alone, remove the list"
-        ),
-        false => tracing::warn!(
+        );
+    } else {
+        tracing::warn!(
             "{name} waits until a seed admits it. To form a new cluster, remove cluster.join"
-        ),
+        );
     }
 }
 
 /// Sends this node's join request to the cluster member at the given address.
-pub(crate) async fn ask(
+pub(crate) async fn send_join_request(
     config: &Config,
     address: &str,
     tls: Option<Credentials>,
@@ -231,26 +304,26 @@ pub(crate) async fn ask(
     })
 }
 
-/// Calls another node of the cluster as the operator's tool does.
+/// Sends a request to another node's cluster port, as the operator's tool does, and returns the
+/// rows of the answer. Fails with [`Cause::Temporary`] if that takes longer than `timeout`.
 pub(crate) async fn call(
     config: &Config,
     address: &str,
     tls: Option<Credentials>,
     request: &Request,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<Vec<String>, Failure> {
-    let asked = async {
-        let rows = crate::cluster_port::call(&config.cluster, address, tls, request).await?;
-        rows.collect().await.map_err(crate::cluster_port::failure)
+    let exchange = async {
+        let rows = cluster_port::call(&config.cluster, address, tls, request).await?;
+        rows.collect().await.map_err(cluster_port::failure)
     };
-    tokio::time::timeout(within, asked)
-        .await
-        .map_err(|_elapsed| {
-            Failure::new(
-                Cause::Temporary,
-                format!("the node at {address} takes too long"),
-            )
-        })?
+    match tokio::time::timeout(timeout, exchange).await {
+        Ok(result) => result,
+        Err(_elapsed) => Err(Failure::new(
+            Cause::Temporary,
+            format!("the node at {address} takes too long"),
+        )),
+    }
 }
 
 /// Asks another node to remove this one from the cluster. This node then deletes its data at its
@@ -260,15 +333,17 @@ pub(crate) async fn leave(
     tls: Option<&Credentials>,
     catalog: &Catalog,
 ) -> anyhow::Result<()> {
-    let own = &config.node.name;
+    let own_name = &config.node.name;
     let request = Request::new("forget_cluster_node")
-        .with("node", own.as_str())
+        .with("node", own_name.as_str())
         .with("leaves", true);
+
     let mut reason = "none of the others runs".to_owned();
-    let others = catalog
-        .nodes()
-        .filter(|(_, known)| known.live && known.name != *own);
-    for (_, other) in others {
+    for (_, other) in catalog.nodes() {
+        if !other.live || other.name == *own_name {
+            continue;
+        }
+
         // The configured address takes precedence: this node may reach the peer by another address
         // than the advertised one.
         let configured = config

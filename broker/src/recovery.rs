@@ -20,6 +20,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use warren_admin_api::{Cause, Request};
 use warren_cluster::offline::OfflineStore;
+use warren_cluster::tls::Credentials;
 use warren_cluster::{GroupId, NodeId};
 use warren_config::Config;
 use warren_host::data_dir::{self, RECOVERED};
@@ -34,7 +35,7 @@ use crate::cluster_port;
 /// The timeout for pinging a node that is about to be abandoned.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of queues in each list of the report.
-const NAMED_MAX: usize = 1_000;
+const LISTED_QUEUES_MAX: usize = 1_000;
 
 /// Opens the replicas of a stopped node; `None` if it has no store. `boot` provides this function.
 pub type OpenReplicas = fn(&Config) -> anyhow::Result<Option<OfflineStore>>;
@@ -42,229 +43,291 @@ pub type OpenReplicas = fn(&Config) -> anyhow::Result<Option<OfflineStore>>;
 /// Why a forced recovery was refused. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// The data directory has no store.
     #[error("there is no data of a node in {0}")]
     NoData(String),
+    /// The store in the data directory has no metadata of a cluster.
     #[error("the data in {0} belong to no cluster: a forced recovery is not possible on this node")]
     NoCluster(String),
+    /// This node's replica of the metadata may have lost its log.
     #[error(
         "this node had lost its disk and has not been restored: its data is incomplete; choose \
          another one"
     )]
     LogLoss,
-    #[error("'{0}' is not one of the cluster's nodes: {1}")]
-    Unknown(String, String),
+    /// The operator has named a survivor that the metadata do not know.
+    #[error("'{name}' is not one of the cluster's nodes: {cluster_nodes}")]
+    UnknownNode { name: String, cluster_nodes: String },
+    /// The operator has not named this node as a survivor.
     #[error(
         "node '{0}' itself must be among the survivors: run this on each of them, and nowhere else"
     )]
-    NotHere(String),
+    NotASurvivor(String),
+    /// The operator has named more than [`SURVIVORS_MAX`] survivors.
     #[error(
         "{0} survivors: at most {SURVIVORS_MAX} can go on; empty the others, and have them join \
          again"
     )]
-    TooMany(usize),
-    #[error("{0} of {1} nodes are a majority: start them, and nothing is lost")]
-    Majority(usize, usize),
+    TooManySurvivors(usize),
+    /// The survivors have a quorum, so they need no forced recovery.
+    #[error("{survivors} of {voters} nodes are a majority: start them, and nothing is lost")]
+    Majority { survivors: usize, voters: usize },
+}
+
+/// The nodes with which the cluster continues.
+struct Survivors {
+    /// The survivors' names, sorted and without duplicates.
+    names: Vec<String>,
+    /// The survivors' ids, sorted by id.
+    ids: Vec<NodeId>,
 }
 
 /// Checks a forced recovery of the stopped local node, and carries it out if `accept_loss` is set.
 /// Returns a text for the operator that says which data may be lost.
 pub fn run(
     config: &Config,
-    survivors: &[String],
+    survivor_names: &[String],
     accept_loss: bool,
-    open: OpenReplicas,
+    open_replicas: OpenReplicas,
 ) -> anyhow::Result<String> {
     let dir = &config.node.data_dir;
-    let replicas = open(config)?.ok_or_else(|| Error::NoData(dir.display().to_string()))?;
-    let no_cluster = || Error::NoCluster(dir.display().to_string());
-    let state = replicas.state(GROUP)?.ok_or_else(no_cluster)?;
-    anyhow::ensure!(
-        !state.may_have_lost_log || state.is_salvaged,
-        Error::LogLoss
-    );
+    let Some(replicas) = open_replicas(config)? else {
+        anyhow::bail!(Error::NoData(dir.display().to_string()));
+    };
+    let Some(state) = replicas.state(GROUP)? else {
+        anyhow::bail!(Error::NoCluster(dir.display().to_string()));
+    };
+    if state.may_have_lost_log && !state.is_salvaged {
+        anyhow::bail!(Error::LogLoss);
+    }
+
     let mut machine = MetadataMachine::new();
     replicas.replay(GROUP, &mut machine)?;
     let catalog = machine.catalog();
-    anyhow::ensure!(!catalog.cluster_id().is_empty(), no_cluster());
-    let (survivors, left) = check(&config.node.name, survivors, catalog)?;
-    let report = report(
-        catalog,
-        &left,
-        &lost_here(&replicas, catalog, node_id(&config.node.name))?,
-    );
-    let answering = answering(config, catalog, &left)?.join(", ");
+    if catalog.cluster_id().is_empty() {
+        anyhow::bail!(Error::NoCluster(dir.display().to_string()));
+    }
+
+    let survivors = validate_survivors(&config.node.name, survivor_names, catalog)?;
+    let incomplete = incomplete_replicas(&replicas, catalog, node_id(&config.node.name))?;
+    let report = loss_report(catalog, &survivors.ids, &incomplete);
+
+    // Anything that an abandoned node confirms from now on would be lost.
+    let running_nodes = running_non_survivors(config, catalog, &survivors.ids)?.join(", ");
     anyhow::ensure!(
-        answering.is_empty(),
-        "{report}These nodes would be removed, but are running: {answering}. Stop them first; or \
-         start them all, if they are a majority together."
+        running_nodes.is_empty(),
+        "{report}These nodes would be removed, but are running: {running_nodes}. Stop them first; \
+         or start them all, if they are a majority together."
     );
+
     if accept_loss {
         // The new cluster id and epoch are deterministic: a second call before the node starts gets
         // the same ones, and so does the other survivor.
+        let survivors_hash = node_id(&survivors.names.join(","));
         let (cluster_id, placement_epoch) =
-            recovered_cluster_id(catalog.cluster_id(), node_id(&survivors.join(",")));
-        data_dir::store_json(
-            &dir.join(RECOVERED),
-            &Record {
-                survivors,
-                cluster_id,
-            },
-        )?;
-        replicas.recover(GROUP, &left, placement_epoch)?;
+            recovered_cluster_id(catalog.cluster_id(), survivors_hash);
+        let record = Record {
+            survivors: survivors.names,
+            cluster_id,
+        };
+        data_dir::store_json(&dir.join(RECOVERED), &record)?;
+        replicas.recover(GROUP, &survivors.ids, placement_epoch)?;
     }
     Ok(report)
 }
 
-/// The names and addresses of nodes that would be abandoned but still answer. Anything that they
-/// confirm from now on would be lost. Must not be called within a tokio runtime.
-fn answering(config: &Config, catalog: &Catalog, left: &[NodeId]) -> anyhow::Result<Vec<String>> {
+/// Pings all nodes that are not among the `survivors`, and returns the names and addresses of those
+/// that answer. Must not be called within a tokio runtime.
+fn running_non_survivors(
+    config: &Config,
+    catalog: &Catalog,
+    survivors: &[NodeId],
+) -> anyhow::Result<Vec<String>> {
     let tls = cluster_port::credentials(&config.cluster)?;
-    let ping = Request::new("ping");
-    let ask = async |name: &str, address: &str| {
-        let asked = cluster_port::call(&config.cluster, address, tls.clone(), &ping);
-        match tokio::time::timeout(PING_TIMEOUT, asked).await.ok()? {
-            Err(error) if error.kind == Cause::Unreachable => None,
-            // The peer refused the call. It may belong to another cluster, or this node's
-            // configuration may be wrong.
-            Err(error) => Some(format!("{name} ({address} answers: {})", error.text)),
-            Ok(_) => Some(format!("{name} ({address})")),
-        }
-    };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let gone = catalog.nodes().filter(|(node, _)| !left.contains(node));
-    let asked =
-        futures_util::future::join_all(gone.map(|(_, known)| ask(&known.name, &known.address)));
-    Ok(runtime.block_on(asked).into_iter().flatten().collect())
+
+    let pings = catalog
+        .nodes()
+        .filter(|(id, _)| !survivors.contains(id))
+        .map(|(_, node)| describe_if_running(config, tls.clone(), &node.name, &node.address));
+    let descriptions = runtime.block_on(futures_util::future::join_all(pings));
+    Ok(descriptions.into_iter().flatten().collect())
 }
 
-/// Validates the survivors. Returns their names and ids, sorted.
-fn check(
-    own: &str,
-    survivors: &[String],
+/// Pings a node. Returns its name and address as a text for the operator, or `None` if nothing
+/// answers there.
+async fn describe_if_running(
+    config: &Config,
+    tls: Option<Credentials>,
+    name: &str,
+    address: &str,
+) -> Option<String> {
+    let request = Request::new("ping");
+    let ping = cluster_port::call(&config.cluster, address, tls, &request);
+    let answer = tokio::time::timeout(PING_TIMEOUT, ping).await.ok()?;
+    match answer {
+        Ok(_) => Some(format!("{name} ({address})")),
+        Err(error) if error.kind == Cause::Unreachable => None,
+        // The peer refused the call. It may belong to another cluster, or this node's configuration
+        // may be wrong.
+        Err(error) => Some(format!("{name} ({address} answers: {})", error.text)),
+    }
+}
+
+/// Checks that the nodes which the operator has named can be the survivors of a forced recovery on
+/// the node called `own_name`.
+fn validate_survivors(
+    own_name: &str,
+    survivor_names: &[String],
     catalog: &Catalog,
-) -> Result<(Vec<String>, Vec<NodeId>), Error> {
-    let mut names = survivors.to_vec();
+) -> Result<Survivors, Error> {
+    let mut names = survivor_names.to_vec();
     names.sort();
     names.dedup();
-    let all: Vec<&str> = catalog
+
+    let cluster_nodes: Vec<&str> = catalog
         .nodes()
-        .map(|(_, known)| known.name.as_str())
+        .map(|(_, node)| node.name.as_str())
         .collect();
-    if let Some(stranger) = names.iter().find(|name| !all.contains(&name.as_str())) {
-        return Err(Error::Unknown(stranger.clone(), all.join(", ")));
+    for name in &names {
+        if !cluster_nodes.contains(&name.as_str()) {
+            return Err(Error::UnknownNode {
+                name: name.clone(),
+                cluster_nodes: cluster_nodes.join(", "),
+            });
+        }
     }
-    if !names.iter().any(|name| name == own) {
-        return Err(Error::NotHere(own.to_owned()));
+    if !names.iter().any(|name| name == own_name) {
+        return Err(Error::NotASurvivor(own_name.to_owned()));
     }
+
     // A node that joined but never started has no vote.
     let voters = catalog
         .nodes()
-        .filter(|(_, known)| known.process.incarnation > 0)
+        .filter(|(_, node)| node.process.incarnation > 0)
         .count();
     if 2 * names.len() > voters {
-        return Err(Error::Majority(names.len(), voters));
+        return Err(Error::Majority {
+            survivors: names.len(),
+            voters,
+        });
     }
     if names.len() > SURVIVORS_MAX {
-        return Err(Error::TooMany(names.len()));
+        return Err(Error::TooManySurvivors(names.len()));
     }
-    let mut left: Vec<NodeId> = names.iter().map(|name| node_id(name)).collect();
-    left.sort_unstable();
-    Ok((names, left))
+
+    let mut ids: Vec<NodeId> = names.iter().map(|name| node_id(name)).collect();
+    ids.sort_unstable();
+    Ok(Survivors { names, ids })
 }
 
-/// The queues whose replica on this node is missing or incomplete, because the node lost its disk
-/// and had not caught up.
-fn lost_here(
+/// Returns the queues whose replica on this node is missing or incomplete, because the node lost
+/// its disk and had not caught up.
+fn incomplete_replicas(
     replicas: &OfflineStore,
     catalog: &Catalog,
-    own: NodeId,
+    this_node: NodeId,
 ) -> anyhow::Result<BTreeSet<GroupId>> {
-    let mut lost = BTreeSet::new();
-    let here = catalog
-        .all_queues()
-        .filter(|queue| queue.replicas().contains(&own));
-    for queue in here.filter(|queue| !queue.is_transient() && !queue.is_lost()) {
-        if replicas
-            .state(queue.group)?
-            .is_none_or(|state| state.may_have_lost_log && !state.is_salvaged)
-        {
-            lost.insert(queue.group);
+    let mut incomplete = BTreeSet::new();
+    for queue in catalog.all_queues() {
+        let should_be_stored_here =
+            queue.replicas().contains(&this_node) && !queue.is_transient() && !queue.is_lost();
+        if !should_be_stored_here {
+            continue;
+        }
+
+        let state = replicas.state(queue.group)?;
+        if state.is_none_or(|state| state.may_have_lost_log && !state.is_salvaged) {
+            incomplete.insert(queue.group);
         }
     }
-    Ok(lost)
+    Ok(incomplete)
 }
 
-/// Describes what may be lost. `lost` are the queues whose replica on this node is incomplete.
-fn report(catalog: &Catalog, left: &[NodeId], lost: &BTreeSet<GroupId>) -> String {
-    let mut out = String::new();
-    let mut say = |text: &str| out.extend([text, "\n"]);
-    let names = |there: bool| -> String {
-        let nodes = catalog
-            .nodes()
-            .filter(|(node, _)| left.contains(node) == there);
-        nodes
-            .map(|(_, known)| known.name.clone())
-            .collect::<Vec<_>>()
-            .join(", ")
-    };
-    say(&format!(
-        "The cluster goes on with what is held by: {}",
-        names(true)
-    ));
-    say(&format!(
-        "These nodes are removed from it for good, and refused if they return: {}",
-        names(false)
-    ));
-    say(
-        "Users, permissions, policies, exchanges, bindings and queues that only the removed nodes \
-         know of are lost.",
+/// Describes for the operator what a forced recovery may lose. `incomplete` has the queues whose
+/// replica on this node is incomplete.
+fn loss_report(catalog: &Catalog, survivors: &[NodeId], incomplete: &BTreeSet<GroupId>) -> String {
+    let mut surviving_names = Vec::new();
+    let mut removed_names = Vec::new();
+    for (id, node) in catalog.nodes() {
+        if survivors.contains(&id) {
+            surviving_names.push(node.name.as_str());
+        } else {
+            removed_names.push(node.name.as_str());
+        }
+    }
+
+    let mut report = format!(
+        "The cluster goes on with what is held by: {}\n\
+         These nodes are removed from it for good, and refused if they return: {}\n\
+         Users, permissions, policies, exchanges, bindings and queues that only the removed nodes \
+         know of are lost.\n",
+        surviving_names.join(", "),
+        removed_names.join(", ")
     );
-    let there = |queue: &Queue| {
-        let here = queue
-            .replicas()
-            .iter()
-            .filter(|node| left.contains(node))
-            .count();
-        here - usize::from(lost.contains(&queue.group))
+
+    let usable_replicas = |queue: &Queue| count_usable_replicas(queue, survivors, incomplete);
+    let loses_nothing = |queue: &Queue| {
+        let usable = usable_replicas(queue);
+        usable == queue.replicas().len() || queue.is_sure_quorum(usable)
     };
-    let is_whole = |queue: &Queue| {
-        let here = there(queue);
-        here == queue.replicas().len() || queue.is_sure_quorum(here)
-    };
-    let mut list = |what: &str, chosen: &dyn Fn(&Queue) -> bool| {
-        let queues: Vec<String> = catalog
-            .all_queues()
-            .filter(|queue| !queue.is_transient() && chosen(queue))
-            .map(|queue| queue.resource().to_string())
-            .collect();
-        let more = queues.len().saturating_sub(NAMED_MAX);
-        say(&format!("{what}: {}", queues.len()));
-        for queue in queues.iter().take(NAMED_MAX) {
-            say(&format!("  {queue}"));
-        }
-        if more > 0 {
-            say(&format!("  and {more} more"));
-        }
-    };
-    list("Queues of which nothing is lost", &is_whole);
-    list(
+    report += &list_queues(catalog, "Queues of which nothing is lost", loses_nothing);
+    report += &list_queues(
+        catalog,
         "Queues that lose what was confirmed or settled without these nodes, if anything was",
-        &|queue| there(queue) > 0 && !is_whole(queue),
+        |queue| usable_replicas(queue) > 0 && !loses_nothing(queue),
     );
-    list(
+    report += &list_queues(
+        catalog,
         "Queues of which nothing is left; they can be deleted (delete_queue) and declared again",
-        &|queue| there(queue) == 0,
+        |queue| usable_replicas(queue) == 0,
     );
-    if !lost.is_empty() {
-        list(
+    if !incomplete.is_empty() {
+        report += &list_queues(
+            catalog,
             "Queues that are incomplete on this node, because it had lost its disk; their \
              remaining data is on the other survivor, if anywhere",
-            &|queue| lost.contains(&queue.group),
+            |queue| incomplete.contains(&queue.group),
         );
     }
-    out
+    report
+}
+
+/// Counts the replicas of `queue` on the `survivors`. This node's replica does not count if the
+/// queue is among the `incomplete` ones.
+fn count_usable_replicas(
+    queue: &Queue,
+    survivors: &[NodeId],
+    incomplete: &BTreeSet<GroupId>,
+) -> usize {
+    let replicas = queue.replicas().iter();
+    let on_survivors = replicas.filter(|node| survivors.contains(node)).count();
+    if incomplete.contains(&queue.group) {
+        on_survivors - 1
+    } else {
+        on_survivors
+    }
+}
+
+/// Formats one section of the report: the heading with a count, and a line for each queue that is
+/// not transient and passes `is_included`, up to [`LISTED_QUEUES_MAX`].
+fn list_queues(catalog: &Catalog, heading: &str, is_included: impl Fn(&Queue) -> bool) -> String {
+    let names: Vec<String> = catalog
+        .all_queues()
+        .filter(|queue| !queue.is_transient() && is_included(queue))
+        .map(|queue| queue.resource().to_string())
+        .collect();
+
+    let mut section = format!("{heading}: {}\n", names.len());
+    for name in names.iter().take(LISTED_QUEUES_MAX) {
+        section += &format!("  {name}\n");
+    }
+    if names.len() > LISTED_QUEUES_MAX {
+        section += &format!("  and {} more\n", names.len() - LISTED_QUEUES_MAX);
+    }
+    section
 }
 
 /// The record of a forced recovery in the data directory.
@@ -276,27 +339,25 @@ struct Record {
     cluster_id: String,
 }
 
-/// The latest forced recovery, which a starting node passes to its metadata replica; `None` if
-/// there was none here.
-pub fn at_start(data_dir: &Path, incarnation: u64) -> anyhow::Result<Option<Recovery>> {
-    let record = data_dir::stored_json(&data_dir.join(RECOVERED), "a valid recovery record")?;
-    Ok(record.map(
-        |Record {
-             survivors,
-             cluster_id,
-         }| {
-            tracing::warn!(
-                ?survivors,
-                cluster_id,
-                "an operator requested a forced recovery of the cluster"
-            );
-            Recovery {
-                survivors: survivors.iter().map(|name| node_id(name)).collect(),
-                until: incarnation,
-                cluster_id,
-            }
-        },
-    ))
+/// Reads the latest forced recovery, which a starting node passes to its metadata replica; `None`
+/// if there was none here. `incarnation` is that of the starting process.
+pub fn read_at_start(data_dir: &Path, incarnation: u64) -> anyhow::Result<Option<Recovery>> {
+    let record: Option<Record> =
+        data_dir::stored_json(&data_dir.join(RECOVERED), "a valid recovery record")?;
+    let Some(record) = record else {
+        return Ok(None);
+    };
+
+    tracing::warn!(
+        survivors = ?record.survivors,
+        cluster_id = record.cluster_id,
+        "an operator requested a forced recovery of the cluster"
+    );
+    Ok(Some(Recovery {
+        survivors: record.survivors.iter().map(|name| node_id(name)).collect(),
+        until: incarnation,
+        cluster_id: record.cluster_id,
+    }))
 }
 
 #[cfg(test)]

@@ -9,11 +9,11 @@ use warren_admin::log_level::STARTUP_TARGET;
 use warren_config::plugins::BUILT_IN;
 use warren_config::{Config, Note};
 
-static BEGUN: LazyLock<Instant> = LazyLock::new(Instant::now);
+static STARTED_AT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Logs what has no effect in RabbitMQ's configuration. To be called as soon as there is a log.
 pub fn begin(config: &Config) {
-    LazyLock::force(&BEGUN);
+    LazyLock::force(&STARTED_AT);
     for note in &config.rabbitmq.found.notes {
         match note {
             Note::Warning(text) => tracing::warn!(target: STARTUP_TARGET, "{text}"),
@@ -35,14 +35,14 @@ pub(crate) fn complete(config: &Config) {
             tracing::info!(target: STARTUP_TARGET, "started TLS (SSL) listener on {address}");
         }
         tracing::info!(target: STARTUP_TARGET, "Server startup complete; {} plugins started.", BUILT_IN.len());
-        tracing::info!(target: STARTUP_TARGET, "Time to start RabbitMQ: {} ms", BEGUN.elapsed().as_millis());
+        tracing::info!(target: STARTUP_TARGET, "Time to start RabbitMQ: {} ms", STARTED_AT.elapsed().as_millis());
     }
-    notify("serves clients");
+    notify_systemd("serves clients");
 }
 
 /// Tells systemd that the start has ended, and what the node does now. Without systemd it does
 /// nothing.
-pub(crate) fn notify(status: &str) {
+pub(crate) fn notify_systemd(status: &str) {
     if let Err(error) = sd_notify::notify(&[NotifyState::Ready, NotifyState::Status(status)]) {
         tracing::warn!(%error, "systemd cannot be notified");
     }

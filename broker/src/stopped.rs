@@ -183,10 +183,10 @@ impl StoppedNode {
             data_dir_id,
             crate::cluster_port::versions().supported(),
         )?;
-        let answer = joining::ask(&self.config, address, self.tls.clone(), &request).await;
+        let answer = joining::send_join_request(&self.config, address, self.tls.clone(), &request).await;
         let answer = answer.map_err(|error| anyhow::anyhow!("{}", error.text))?;
         reset::empty(data_dir)?;
-        joining::accept(data_dir, data_dir_id, answer).map(drop)
+        joining::store_answer(data_dir, data_dir_id, answer).map(drop)
     }
 }
 

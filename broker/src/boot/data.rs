@@ -20,12 +20,13 @@ use warren_replicas::queue::bodies::find_bodies;
 use warren_replicas::replicas::metadata::Recovery;
 use warren_store::RocksStore;
 
-use super::{Certificates, rebuild, stopped, vanished};
+use super::vanished::{self, FormerCluster};
+use super::{Certificates, rebuild, stopped};
 use crate::joining::{self, Joined};
 use crate::{cluster_port, recovery};
 
-/// How often [`record`] looks whether its number has changed.
-const POLL: Duration = Duration::from_secs(1);
+/// How often [`keep_number_stored`] checks whether its number has changed.
+const NUMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The data directory is in a format that only a newer release supports.
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +40,7 @@ pub struct NewerFormat {
     supported: u16,
 }
 
-/// The open data directory.
+/// The open data directory of a starting node: its store, and what the files beside the store say.
 pub(super) struct Data {
     pub(super) store: Arc<dyn LogStore>,
     /// The measurements of the disk, which the store and the groups share.
@@ -52,7 +53,8 @@ pub(super) struct Data {
     /// The cluster's reply to this node's join request; `None` if the node is one of the cluster's
     /// founders.
     pub(super) joined: Option<Joined>,
-    /// See [`vanished::check`].
+    /// Whether the node's cluster had other nodes before this start. Without data, the node must
+    /// then catch up from them, and must not bootstrap another cluster.
     pub(super) was_member: bool,
     /// The forced recovery that an operator ordered here, if there was one.
     pub(super) recovery: Option<Recovery>,
@@ -65,16 +67,12 @@ async fn open_store(
     disk_space: &Arc<DiskSpace>,
 ) -> anyhow::Result<Arc<dyn LogStore>> {
     let data_dir = &config.node.data_dir;
+    let memory_bytes = config.limits.node_bytes_max() as u64;
     loop {
-        match RocksStore::open_with_memory(
-            data_dir.join(LOG),
-            &identity(config),
-            config.limits.node_bytes_max() as u64,
-        ) {
+        match RocksStore::open_with_memory(data_dir.join(LOG), &identity(config), memory_bytes) {
             Ok(store) => {
-                return Ok(Arc::new(
-                    store.sharing(find_bodies).watching(disk_space.clone()),
-                ));
+                let store = store.sharing(find_bodies).watching(disk_space.clone());
+                return Ok(Arc::new(store));
             }
             Err(error @ log::Error::NoSpace { .. }) => {
                 tracing::error!(%error, "the disk is full: the node starts when there is space");
@@ -91,62 +89,49 @@ impl Data {
     /// waits for the answer.
     pub(super) async fn open(config: &Config, certificates: &Certificates) -> anyhow::Result<Self> {
         let data_dir = &config.node.data_dir;
-        fatal::watch(data_dir);
-        std::fs::create_dir_all(data_dir)
-            .with_context(|| format!("node.data_dir {} cannot be made", data_dir.display()))?;
-        files::raise_limit();
-        if let Err(error) = files::keep_private(data_dir) {
-            // Only a warning: the directory may belong to another user, as container volumes do.
-            tracing::warn!(data_dir = %data_dir.display(), %error, "other users may be able to read the data directory");
-        }
-        rebuild::delete_leftovers(data_dir)?;
+        prepare_directory(data_dir)?;
+
         let reserve = Reserve::of(data_dir);
-        let is_short = stage::free_bytes_at_failure().is_some()
+        let is_short_of_space = stage::free_bytes_at_failure().is_some()
             || free_bytes(data_dir).is_some_and(|free| free < config.limits.disk_free_limit);
-        if is_short {
+        if is_short_of_space {
             rebuild::delete_copied_stores(data_dir)?;
         }
         reserve.await_space(None).await;
-        let identity = identity(config);
-        let was_member = vanished::check(data_dir)?;
+
+        let was_member = vanished::check(data_dir)? == FormerCluster::HadOtherNodes;
         let tls = certificates.cluster.as_ref();
-        rebuild::replace_if_marked(config, &identity, tls).await?;
+        rebuild::replace_if_marked(config, &identity(config), tls).await?;
         if data_dir.join(SET_ASIDE).exists() {
-            // A node with a log does not ask to join, which it could not with the files that it
-            // keeps.
+            // With a store's directory, the node sends no join request. Joining would fail, because
+            // the data directory is not empty.
             std::fs::create_dir_all(data_dir.join(LOG)).context("the new store cannot be made")?;
         }
-        let joined = stopped::answer_during(config, tls, joining::at_start(config, tls)).await?;
+
+        let join = joining::join_if_new(config, tls);
+        let joined = stopped::answer_calls_during(config, tls, join).await?;
+
         let disk_space = Arc::new(DiskSpace::with_patience(warren_store::UPKEEP_PERIOD));
-        if is_short {
-            let store = open_store(config, &reserve, &disk_space).await?;
-            match staging::drop_staged(&*store) {
-                Ok(()) => {}
-                // The replica that needs the record meets the damage again, and repairs it.
-                Err(error) if error.is_damage() => {
-                    tracing::warn!(%error, "unfinished snapshots stay on the disk")
-                }
-                Err(error) => fatal::stop(&error),
-            }
-            // The store's upkeep frees what was removed while the node waits. It may meet the full
-            // disk, after which RocksDB refuses all writes. So the store is closed, and opened
-            // again.
-            reserve.await_space(stage::free_bytes_at_failure()).await;
+        if is_short_of_space {
+            delete_unfinished_snapshots(config, &reserve, &disk_space).await?;
         }
         let store = open_store(config, &reserve, &disk_space).await?;
+
         let incarnation = next_incarnation(&data_dir.join(INCARNATION))?;
+        // A node that has just joined has no groups yet, but must keep the id that it joined with.
         let has_just_joined = joined.as_ref().is_some_and(|joined| !joined.begun);
         let groups = store.groups().unwrap_or_else(|error| fatal::stop(&error));
         let is_empty = groups.is_empty() && !has_just_joined;
         let data_dir_id = first_incarnation(&data_dir.join(DIRECTORY), is_empty, incarnation)?;
         if let Some(joined) = &joined {
-            let begun = Joined {
+            let record = Joined {
                 begun: true,
                 ..joined.clone()
             };
-            joining::write(data_dir, &begun)?;
+            joining::write(data_dir, &record)?;
         }
-        let recovery = recovery::at_start(data_dir, incarnation)?;
+
+        let recovery = recovery::read_at_start(data_dir, incarnation)?;
         Ok(Self {
             store,
             disk_space,
@@ -159,6 +144,49 @@ impl Data {
     }
 }
 
+/// Creates the data directory if necessary, makes it private, raises the limit for open files, and
+/// deletes what an interrupted rebuild has left.
+fn prepare_directory(data_dir: &Path) -> anyhow::Result<()> {
+    fatal::watch(data_dir);
+    std::fs::create_dir_all(data_dir)
+        .with_context(|| format!("node.data_dir {} cannot be made", data_dir.display()))?;
+    files::raise_limit();
+
+    if let Err(error) = files::keep_private(data_dir) {
+        // Only a warning: the directory may belong to another user, as container volumes do.
+        tracing::warn!(
+            data_dir = %data_dir.display(),
+            %error,
+            "other users may be able to read the data directory"
+        );
+    }
+    rebuild::delete_leftovers(data_dir)
+}
+
+/// Frees disk space by deleting the snapshots that were only partly received, and waits until there
+/// is enough space to start.
+async fn delete_unfinished_snapshots(
+    config: &Config,
+    reserve: &Reserve,
+    disk_space: &Arc<DiskSpace>,
+) -> anyhow::Result<()> {
+    let store = open_store(config, reserve, disk_space).await?;
+    match staging::drop_staged(&*store) {
+        Ok(()) => {}
+        // The replica that needs the record meets the damage again, and repairs it.
+        Err(error) if error.is_damage() => {
+            tracing::warn!(%error, "unfinished snapshots stay on the disk");
+        }
+        Err(error) => fatal::stop(&error),
+    }
+
+    // The store stays open during the wait, so that its upkeep frees what was removed. The upkeep
+    // may meet the full disk, after which RocksDB refuses all writes. So the store is closed here,
+    // and the caller opens it again.
+    reserve.await_space(stage::free_bytes_at_failure()).await;
+    Ok(())
+}
+
 /// Opens the replicas of a stopped node; `None` if it has no store. The store is locked until they
 /// are dropped.
 pub fn open_replicas(config: &Config) -> anyhow::Result<Option<OfflineStore>> {
@@ -167,58 +195,90 @@ pub fn open_replicas(config: &Config) -> anyhow::Result<Option<OfflineStore>> {
     if vanished::is_empty(&path) {
         return Ok(None);
     }
-    Ok(Some(OfflineStore::new(
-        Box::new(RocksStore::open(path, &identity(config))?),
-        cluster_port::versions(),
-    )))
+
+    let store = RocksStore::open(path, &identity(config))?;
+    let replicas = OfflineStore::new(Box::new(store), cluster_port::versions());
+    Ok(Some(replicas))
 }
 
-/// Must precede all else that looks at the directory: what a newer release has written there would
+/// Checks that this release supports the format of the data directory `dir`.
+///
+/// Call this before anything else reads the directory: what a newer release has written there would
 /// be taken for damage.
+///
+/// # Errors
+/// [`NewerFormat`] if only a newer release supports the format.
 pub(super) fn check_format(dir: &Path) -> anyhow::Result<()> {
     let file = dir.join(FORMAT);
-    let supported = cluster_port::versions().supported();
-    // Without the file, the versions of the log's entries still protect them, and [`record`] writes
-    // it again.
+    // Without the file, the versions of the log's entries still protect them, and the running node
+    // writes the file again.
     if !file.exists() || is_garbled(&file)? {
         return Ok(());
     }
-    match stored_number(&file)? {
-        found if found > supported.into() => Err(NewerFormat {
+
+    let found = stored_number(&file)?;
+    let supported = cluster_port::versions().supported();
+    if found > u64::from(supported) {
+        anyhow::bail!(NewerFormat {
             path: dir.to_owned(),
             found,
             supported,
-        }
-        .into()),
-        _ => Ok(()),
+        });
     }
+    Ok(())
 }
 
-/// Writes a number to a file, now and whenever it has changed.
-pub(super) fn record(path: PathBuf, number: impl Fn() -> u64 + Send + 'static) {
-    let mut stored = stored_number(&path).ok();
-    let mut record = move || {
-        let number = number();
-        // A write that fails, as on a full disk, is tried again.
-        if stored != Some(number) && store_number(&path, number).is_ok() {
-            stored = Some(number);
-        }
+/// Writes the result of `current_number` to the file at `path`: now, and from a background task
+/// whenever it has changed.
+pub(super) fn keep_number_stored(path: PathBuf, current_number: impl Fn() -> u64 + Send + 'static) {
+    let mut file = NumberFile {
+        content: stored_number(&path).ok(),
+        path,
+        current_number: Box::new(current_number),
     };
-    record();
-    // No actor's thread may wait for the disk.
+    file.update();
+
     actix::spawn(async move {
         loop {
-            tokio::time::sleep(POLL).await;
-            let recorded = tokio::task::spawn_blocking(move || {
-                record();
-                record
+            tokio::time::sleep(NUMBER_POLL_INTERVAL).await;
+            // No actor's thread may wait for the disk.
+            let update = tokio::task::spawn_blocking(move || {
+                file.update();
+                file
             });
-            let Ok(again) = recorded.await else { return };
-            record = again;
+            match update.await {
+                Ok(updated_file) => file = updated_file,
+                Err(_) => return,
+            }
         }
     });
 }
 
+/// A file that follows a number which changes while the node runs.
+struct NumberFile {
+    path: PathBuf,
+    /// The number in the file; `None` if the file could not be read.
+    content: Option<u64>,
+    current_number: Box<dyn Fn() -> u64 + Send>,
+}
+
+impl NumberFile {
+    /// Writes the current number, unless the file has it already.
+    fn update(&mut self) {
+        let number = (self.current_number)();
+        if self.content == Some(number) {
+            return;
+        }
+
+        // After a failure, as on a full disk, the next update tries again.
+        let result = store_number(&self.path, number);
+        if result.is_ok() {
+            self.content = Some(number);
+        }
+    }
+}
+
+/// The names of the cluster and the node to which the store must belong.
 fn identity(config: &Config) -> Identity {
     Identity {
         cluster: config.cluster.name.clone(),

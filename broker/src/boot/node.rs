@@ -40,7 +40,7 @@ use warren_session::session::counts::ConnectionCounts;
 use super::Certificates;
 use super::corrections::ClockFile;
 use super::data::Data;
-use super::rebuild::Keeper;
+use super::rebuild::StoreMaintenance;
 use crate::joining;
 use crate::process::test_switch;
 
@@ -82,6 +82,15 @@ pub(super) struct Node {
     pub(super) drains: watch::Receiver<bool>,
     /// Why the node must let its clients go, if it must.
     pub(super) cut_off: watch::Receiver<Option<CutOff>>,
+}
+
+/// How a node's wait to become a member of its cluster has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum JoinOutcome {
+    /// The metadata have marked this incarnation as alive.
+    Member,
+    /// The node has stopped before it became a member.
+    NodeStopped,
 }
 
 /// The peers that this node knows of before it has received the metadata.
@@ -332,7 +341,7 @@ impl Node {
             io,
         };
         let admin = Admin::new(config, parts);
-        let keeper = Keeper {
+        let maintenance = StoreMaintenance {
             data_dir: config.node.data_dir.clone(),
             node,
             store: data.store.clone(),
@@ -341,7 +350,8 @@ impl Node {
             directory: directory.clone(),
             admin: admin.clone(),
         };
-        actix::spawn(keeper.run(ready.clone()));
+        actix::spawn(maintenance.run(ready.clone()));
+
         let inbox = NodeInbox {
             directory: directory.clone(),
             metadata: Arc::new(replicas.recipient::<PeerEvent>()),
@@ -372,10 +382,13 @@ impl Node {
         })
     }
 
-    /// Waits until this incarnation is marked as alive in the metadata. Returns false if the node
-    /// stops before that.
-    async fn becomes_member(&self) -> bool {
-        self.ready.clone().wait_for(|ready| *ready).await.is_ok()
+    /// Waits until this incarnation is marked as alive in the metadata, or the node stops.
+    async fn await_membership(&self) -> JoinOutcome {
+        let mut ready = self.ready.clone();
+        match ready.wait_for(|is_ready| *is_ready).await {
+            Ok(_) => JoinOutcome::Member,
+            Err(_closed) => JoinOutcome::NodeStopped,
+        }
     }
 
     /// Leaves the cluster. Returns the [`Stage`] in which the process restarts, if it does.
@@ -384,56 +397,45 @@ impl Node {
         config: &Config,
         certificates: &Certificates,
     ) -> Option<Stage> {
-        let others_down = "the node cannot leave its cluster while the others are down: start them, or use force_reset";
-        let left = match tokio::time::timeout(LEAVE_CONNECT_TIMEOUT, self.becomes_member()).await {
-            Ok(true) => {
-                joining::leave(
-                    config,
-                    certificates.cluster.as_ref(),
-                    &self.metadata.view().catalog(),
-                )
-                .await
+        let membership = tokio::time::timeout(LEAVE_CONNECT_TIMEOUT, self.await_membership()).await;
+        let result = match membership {
+            Ok(JoinOutcome::Member) => {
+                let catalog = self.metadata.view().catalog();
+                joining::leave(config, certificates.cluster.as_ref(), &catalog).await
             }
-            Ok(false) => return None,
-            Err(_elapsed) => Err(anyhow::anyhow!(others_down)),
+            Ok(JoinOutcome::NodeStopped) => return None,
+            Err(_elapsed) => Err(anyhow::anyhow!(
+                "the node cannot leave its cluster while the others are down: start them, or use \
+                 force_reset"
+            )),
         };
         Some(Stage::Stopped {
-            failed: left.err().map(|error| format!("{error:#}")),
+            failed: result.err().map(|error| format!("{error:#}")),
         })
     }
 
-    /// Waits until the node is a member, then imports the configured definitions. Returns false if
-    /// the node stops first.
-    pub(super) async fn join(&self, config: &Config) -> anyhow::Result<bool> {
-        if !self.becomes_member().await {
-            return Ok(false);
+    /// Waits until the node is a member, then imports the configured definitions and declares the
+    /// event exchange.
+    pub(super) async fn join(&self, config: &Config) -> anyhow::Result<JoinOutcome> {
+        if self.await_membership().await == JoinOutcome::NodeStopped {
+            return Ok(JoinOutcome::NodeStopped);
         }
+
         if let Some(path) = &config.definitions.path {
             self.await_members(config.cluster.target_size).await;
-            let first = DefaultAccount {
+            let default_account = DefaultAccount {
                 user: config.users.default_user.clone(),
                 vhost: config.users.default_vhost.clone(),
             };
             self.admin
-                .import_file(path, &first, config.definitions.skip_if_unchanged)
+                .import_file(path, &default_account, config.definitions.skip_if_unchanged)
                 .await?;
-        } else if let Err(reason) = config
-            .users
-            .password_rules
-            .check(config.users.default_pass.reveal())
-            && self
-                .metadata
-                .view()
-                .user(&config.users.default_user)
-                .is_some_and(|user| user.password.is_none())
-        {
-            tracing::error!(
-                "the default user cannot log in until `warrenctl change_password` is run: {reason}"
-            );
+        } else {
+            self.report_rejected_default_password(config);
         }
-        self.admin
-            .declare_event_exchange(!config.events.vhost.is_empty())
-            .await;
+
+        let has_configured_vhost = !config.events.vhost.is_empty();
+        self.admin.declare_event_exchange(has_configured_vhost).await;
         if config.events.enabled
             && self.metadata.view().catalog().version() < warren_proto::version::EVENTS
         {
@@ -441,25 +443,41 @@ impl Node {
                 "the event exchange is created after `warrenctl enable_feature_flag all`"
             );
         }
-        Ok(true)
+        Ok(JoinOutcome::Member)
     }
 
-    /// Before the first import, waits until so many nodes have joined, so that the queues get all
-    /// their replicas.
+    /// Logs an error if the default user has no password because the configured one breaks the
+    /// password rules.
+    fn report_rejected_default_password(&self, config: &Config) {
+        let users = &config.users;
+        let Err(reason) = users.password_rules.check(users.default_pass.reveal()) else {
+            return;
+        };
+        let default_user = self.metadata.view().user(&users.default_user);
+        if default_user.is_some_and(|user| user.password.is_none()) {
+            tracing::error!(
+                "the default user cannot log in until `warrenctl change_password` is run: {reason}"
+            );
+        }
+    }
+
+    /// Before the first import of definitions, waits until the cluster has `target_size` nodes, so
+    /// that the queues get all their replicas. Gives up after [`MEMBERS_TIMEOUT`].
     async fn await_members(&self, target_size: usize) {
-        let is_early = || {
+        let must_wait = || {
             let catalog = self.metadata.view().catalog();
+            // Before the first import, no user has a password.
             catalog.nodes().count() < target_size
                 && catalog.users().all(|user| user.password.is_none())
         };
-        if is_early() {
+        if must_wait() {
             tracing::warn!(
                 target_size,
                 "waiting for more nodes before the definitions are imported"
             );
         }
         let deadline = tokio::time::Instant::now() + MEMBERS_TIMEOUT;
-        while is_early() && tokio::time::Instant::now() < deadline {
+        while must_wait() && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(MEMBERS_POLL_INTERVAL).await;
         }
     }

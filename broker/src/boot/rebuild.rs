@@ -46,27 +46,34 @@ mod room;
 /// The directory in which the new store is prepared.
 pub(super) const NEW_LOG: &str = "log.new";
 /// The directory to which an old store moves if there is no room to set it aside.
-const GIVEN_UP: &str = "log.old";
+const DISCARDED_LOG: &str = "log.old";
 /// The file in a set-aside store that names the queues for which it is kept.
 const KEPT_FOR: &str = "KEPT-FOR";
 /// The file in a set-aside store that says that all of it was copied.
 const COPIED: &str = "COPIED";
-/// With this many stores replaced within [`RECENT_MS`], the disk is failing.
-const RECENT_MAX: usize = 3;
-const RECENT_MS: u64 = 3_600_000;
-/// The scrub reads this much and then pauses, which takes about 3 % of a slow cloud volume's
+/// After this many replacements of the store within [`RECENT_WINDOW_MS`], the disk counts as
+/// failing, and only an operator can order another one.
+const RECENT_REPLACEMENTS_MAX: usize = 3;
+/// How long a replacement of the store counts as recent.
+const RECENT_WINDOW_MS: u64 = 3_600_000;
+/// How much the scrub reads between two pauses. That takes about 3 % of a slow cloud volume's
 /// throughput.
 const SCRUB_STEP_BYTES: usize = 1 << 20;
+/// The pause between two steps of the scrub.
 const SCRUB_STEP_PAUSE: Duration = Duration::from_millis(250);
+/// The pause between two passes of the scrub over the whole store.
 const SCRUB_PASS_PAUSE: Duration = Duration::from_secs(6 * 3_600);
-/// How often the node checks whether it has caught up.
-const POLL: Duration = Duration::from_secs(2);
-/// Nodes with damage wait for a random part of this time, so that one sees that another has begun.
-const TURN_SPREAD: Duration = Duration::from_secs(60);
+/// How often a node with a set-aside store checks whether its replicas have caught up.
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest random delay before a node restarts because its scrub has found damage. If several
+/// nodes have damage, the later ones then see that the first has begun, and wait for it.
+const RESTART_JITTER_MAX: Duration = Duration::from_secs(60);
 
-/// Deletes what an interrupted replacement has left, and the next one cannot use.
+/// Deletes the directories that an interrupted replacement of the store has left behind, unless
+/// they are needed to finish it.
 pub(super) fn delete_leftovers(data_dir: &Path) -> anyhow::Result<()> {
-    remove(&data_dir.join(GIVEN_UP))?;
+    remove(&data_dir.join(DISCARDED_LOG))?;
+
     // Without an old store, the new one is complete and only has to be renamed.
     if data_dir.join(LOG).exists() {
         remove(&data_dir.join(NEW_LOG))?;
@@ -74,8 +81,8 @@ pub(super) fn delete_leftovers(data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Replaces the store if damage was recorded or an operator has asked for it. Goes on where it was
-/// interrupted.
+/// Replaces the store if one of the marker files [`DAMAGE`], [`OUTDATED`] and [`REBUILD`] exists.
+/// Resumes a replacement that was interrupted.
 ///
 /// # Errors
 /// [`log::Error::Damaged`] if only an operator may replace this store.
@@ -85,263 +92,389 @@ pub(super) async fn replace_if_marked(
     tls: Option<&Credentials>,
 ) -> anyhow::Result<()> {
     let dir = &config.node.data_dir;
-    let damage = dir.join(DAMAGE);
-    let outdated = dir.join(OUTDATED);
-    let order = dir.join(REBUILD);
-    let is_garbled = |name| data_dir::is_garbled(&dir.join(name));
-    if is_garbled(INCARNATION)? {
-        tracing::warn!("the file {INCARNATION} is damaged; the clock takes its place");
-        remove(&dir.join(INCARNATION))?;
-    }
-    if is_garbled(DIRECTORY)? && !damage.exists() {
-        data_dir::store_text(
-            &damage,
-            &format!("the file {DIRECTORY} does not hold a number"),
-        )?;
-    }
-    if !damage.exists() && !outdated.exists() && !order.exists() {
+    check_number_files(dir)?;
+
+    let markers = [DAMAGE, OUTDATED, REBUILD].map(|name| dir.join(name));
+    if !markers.iter().any(|marker| marker.exists()) {
         return Ok(());
     }
+
     let log = dir.join(LOG);
     let new_log = dir.join(NEW_LOG);
-    let source = source(dir)?;
+    let source = store_to_copy(dir)?;
     if source != log {
         fs::create_dir_all(&log).with_context(|| format!("{} cannot be made", log.display()))?;
     }
+
+    // If the old store is missing, an interrupted replacement has already moved it away.
     if log.exists() {
-        let reason = fs::read_to_string(&outdated).or_else(|_| fs::read_to_string(&damage));
-        let reason = reason.unwrap_or_else(|_| "an operator has asked for it".to_owned());
-        let refuse = |why: &str| {
-            remove(&new_log)?;
-            // The next start may try the store again: it finds the damage anew, unless the operator
-            // has repaired it.
-            remove(&damage)?;
-            let reason = format!(
-                "{reason}; {why} create the file {} to go on with what can be read",
-                order.display()
-            );
-            Err(log::Error::Damaged {
-                path: log.clone(),
-                reason,
-            }
-            .into())
+        let replacement = Replacement {
+            config,
+            identity,
+            dir,
+            log: &log,
+            new_log: &new_log,
+            source: &source,
+            reason: replacement_reason(dir),
         };
-        let mut recent: Vec<u64> = data_dir::stored_json(&dir.join(REPLACED), "a list")
-            .ok()
-            .flatten()
-            .unwrap_or_default();
-        recent.retain(|at_ms| at_ms.abs_diff(clock::wall_ms()) < RECENT_MS);
-        if recent.len() >= RECENT_MAX && !order.exists() {
-            return refuse(&format!(
-                "it was replaced {RECENT_MAX} times in the last hour. Check the disk, then"
-            ));
-        }
-        let copy = |keeps: Keeps<'_>| {
-            copy(
-                &source,
-                &new_log,
-                identity,
-                outdated.exists(),
-                order.exists(),
-                keeps,
-            )
-        };
-        let room::Rebuilt {
-            new,
-            copied:
-                Copied {
-                    is_complete,
-                    has_all_replicas,
-                    ..
-                },
-            has_given_up,
-        } = room::copy_within(config, tls, &new_log, source == log, &copy)
-            .await
-            .inspect_err(|_| {
-                tracing::error!(reason, "the store cannot be rebuilt, and is unchanged");
-                drop(remove(&new_log));
-            })?;
-        let has_seeds = config
-            .cluster
-            .seeds
-            .iter()
-            .any(|seed| seed.name != config.node.name);
-        let is_alone = salvage::is_sole_voter(&new, GROUP, node_id(&config.node.name))?;
-        let metadata = new.state(GROUP)?;
-        if is_alone.unwrap_or_else(|| !has_seeds && !dir.join(JOINED).exists())
-            && metadata
-                .as_ref()
-                .is_none_or(|state| state.may_have_lost_log)
-        {
-            if !order.exists() {
-                return refuse("no other node has its data. Restore a backup, or");
-            }
-            // The metadata decide whether a queue's only replica may vote. The operator has decided
-            // it for the metadata.
-            let state = metadata.map(|state| ReplicaState {
-                may_have_lost_log: false,
-                is_salvaged: false,
-                ..state
-            });
-            new.write(
-                state
-                    .map(|state| Write::State {
-                        group: GROUP,
-                        state,
-                    })
-                    .as_slice(),
-                true,
-            )?;
-        }
-        if !has_all_replicas || is_garbled(DIRECTORY)? {
-            // A new id tells the cluster, and this node's replicas, that earlier replicas were
-            // lost.
-            data_dir::store_number(
-                &dir.join(DIRECTORY),
-                data_dir::next_incarnation(&dir.join(INCARNATION))?,
-            )?;
-            remove(&dir.join(RECOVERED))?;
-        }
-        if is_complete {
-            data_dir::store_text(&source.join(COPIED), "")?;
-        }
-        if source != log {
-            data_dir::store_text(
-                &log.join(KEPT_FOR),
-                "all queues: an older store has taken its place",
-            )?;
-        }
-        recent.push(clock::wall_ms());
-        data_dir::store_json(&dir.join(REPLACED), &recent)?;
-        let place = dir.join(SET_ASIDE).join(clock::wall_ms().to_string());
-        fs::create_dir_all(dir.join(SET_ASIDE))
-            .with_context(|| format!("{} cannot be made", place.display()))?;
-        if has_given_up {
-            data_dir::rename(&log, &dir.join(GIVEN_UP))?;
-            remove(&dir.join(GIVEN_UP))?;
-            tracing::warn!(
-                reason,
-                "the store is replaced by a part of it; the node fetches the rest from the others"
-            );
-        } else {
-            data_dir::rename(&log, &place)?;
-            tracing::warn!(
-                reason,
-                is_complete,
-                place = %place.display(),
-                "the store is copied and set aside; it takes disk space until the node has caught \
-                 up"
-            );
-        }
+        replacement.copy_and_move_old_store(tls).await?;
     }
     if new_log.exists() {
         data_dir::rename(&new_log, &log)?;
     }
-    [damage, outdated, order]
-        .iter()
-        .try_for_each(|path| remove(path))
+
+    // The markers go last, so that a start after a crash gets here again.
+    for marker in &markers {
+        remove(marker)?;
+    }
+    Ok(())
 }
 
-/// The store to copy from: the set-aside one that the operator's order names, or the present one.
-fn source(dir: &Path) -> anyhow::Result<PathBuf> {
-    let order = dir.join(REBUILD);
-    let name = fs::read_to_string(&order).unwrap_or_default();
+/// Deals with damage to the files that hold one number. A garbled [`INCARNATION`] is deleted. A
+/// garbled [`DIRECTORY`] marks the store as damaged.
+fn check_number_files(dir: &Path) -> anyhow::Result<()> {
+    let incarnation_file = dir.join(INCARNATION);
+    if data_dir::is_garbled(&incarnation_file)? {
+        tracing::warn!("the file {INCARNATION} is damaged; the clock takes its place");
+        remove(&incarnation_file)?;
+    }
+
+    let damage_marker = dir.join(DAMAGE);
+    if data_dir::is_garbled(&dir.join(DIRECTORY))? && !damage_marker.exists() {
+        let reason = format!("the file {DIRECTORY} does not hold a number");
+        data_dir::store_text(&damage_marker, &reason)?;
+    }
+    Ok(())
+}
+
+/// Reads from the marker files why the store must be replaced.
+fn replacement_reason(dir: &Path) -> String {
+    fs::read_to_string(dir.join(OUTDATED))
+        .or_else(|_| fs::read_to_string(dir.join(DAMAGE)))
+        .unwrap_or_else(|_| "an operator has asked for it".to_owned())
+}
+
+/// Returns the directory of the store to copy from: the set-aside store that an operator has named
+/// in the file [`REBUILD`], or else the present store.
+fn store_to_copy(dir: &Path) -> anyhow::Result<PathBuf> {
+    let rebuild_marker = dir.join(REBUILD);
+    let name = fs::read_to_string(&rebuild_marker).unwrap_or_default();
     if name.trim().is_empty() {
         return Ok(dir.join(LOG));
     }
-    let place = set_aside(dir)
-        .find(|(at_ms, _)| name.trim().parse() == Ok(*at_ms))
-        .map(|(_, place)| place);
-    place.with_context(|| {
-        format!(
-            "{} must be empty or name a directory in {SET_ASIDE}, not {name:?}",
-            order.display()
-        )
+
+    for store in set_aside_stores(dir) {
+        if name.trim().parse() == Ok(store.set_aside_at_ms) {
+            return Ok(store.path);
+        }
+    }
+    anyhow::bail!(
+        "{} must be empty or name a directory in {SET_ASIDE}, not {name:?}",
+        rebuild_marker.display()
+    )
+}
+
+/// One attempt to replace the node's store with a copy.
+struct Replacement<'a> {
+    config: &'a Config,
+    identity: &'a Identity,
+    /// The node's data directory.
+    dir: &'a Path,
+    /// The directory of the present store.
+    log: &'a Path,
+    /// The directory in which the copy is made.
+    new_log: &'a Path,
+    /// The store that is copied: `log`, or a set-aside store that an operator wants back.
+    source: &'a Path,
+    /// Why the store is replaced, for the log and for error messages.
+    reason: String,
+}
+
+impl Replacement<'_> {
+    /// Copies the source into `new_log`, and moves the present store out of `log`. The new store is
+    /// closed on return, so that the caller can rename it.
+    async fn copy_and_move_old_store(&self, tls: Option<&Credentials>) -> anyhow::Result<()> {
+        let mut replaced_at_ms = self.recent_replacements();
+        if replaced_at_ms.len() >= RECENT_REPLACEMENTS_MAX && !self.is_ordered_by_operator() {
+            return self.refuse(&format!(
+                "it was replaced {RECENT_REPLACEMENTS_MAX} times in the last hour. Check the disk, \
+                 then"
+            ));
+        }
+
+        let rebuilt = self.copy_when_it_fits(tls).await?;
+        let copied = &rebuilt.new.copied;
+        self.check_sole_metadata_replica(&rebuilt.new.store)?;
+
+        let id_file = self.dir.join(DIRECTORY);
+        if !copied.has_all_replicas || data_dir::is_garbled(&id_file)? {
+            // A new id tells the cluster, and this node's replicas, that earlier replicas were
+            // lost.
+            let new_id = data_dir::next_incarnation(&self.dir.join(INCARNATION))?;
+            data_dir::store_number(&id_file, new_id)?;
+            remove(&self.dir.join(RECOVERED))?;
+        }
+
+        // These two files decide later whether a set-aside store may be deleted.
+        if copied.is_complete {
+            data_dir::store_text(&self.source.join(COPIED), "")?;
+        }
+        if self.source != self.log {
+            data_dir::store_text(
+                &self.log.join(KEPT_FOR),
+                "all queues: an older store has taken its place",
+            )?;
+        }
+
+        replaced_at_ms.push(clock::wall_ms());
+        data_dir::store_json(&self.dir.join(REPLACED), &replaced_at_ms)?;
+        self.move_old_store(&rebuilt)
+    }
+
+    /// Whether an operator has created the file [`REBUILD`], and so accepts that data may be lost.
+    fn is_ordered_by_operator(&self) -> bool {
+        self.dir.join(REBUILD).exists()
+    }
+
+    /// Returns the wall-clock times, in milliseconds, of the store's replacements within
+    /// [`RECENT_WINDOW_MS`]. An unreadable list counts as empty.
+    fn recent_replacements(&self) -> Vec<u64> {
+        let stored = data_dir::stored_json(&self.dir.join(REPLACED), "a list");
+        let mut times_ms: Vec<u64> = stored.ok().flatten().unwrap_or_default();
+        times_ms.retain(|at_ms| at_ms.abs_diff(clock::wall_ms()) < RECENT_WINDOW_MS);
+        times_ms
+    }
+
+    /// Abandons the replacement. Always fails, with an error that tells the operator how to order
+    /// the replacement. `advice` is the first part of that sentence.
+    fn refuse(&self, advice: &str) -> anyhow::Result<()> {
+        remove(self.new_log)?;
+        // The next start may try the store again: it finds the damage anew, unless the operator
+        // has repaired it.
+        remove(&self.dir.join(DAMAGE))?;
+
+        let reason = format!(
+            "{}; {advice} create the file {} to go on with what can be read",
+            self.reason,
+            self.dir.join(REBUILD).display()
+        );
+        let path = self.log.to_owned();
+        Err(log::Error::Damaged { path, reason }.into())
+    }
+
+    /// Makes the new store, and waits for disk space if necessary. After a failure, deletes the
+    /// partial copy.
+    async fn copy_when_it_fits(&self, tls: Option<&Credentials>) -> anyhow::Result<room::Rebuilt> {
+        let copy = |keeps: Keeps<'_>| self.copy_store(keeps);
+        // A set-aside store that an operator wants back is only copied as a whole.
+        let may_omit_entries = self.source == self.log;
+        let result =
+            room::copy_to_fit(self.config, tls, self.new_log, may_omit_entries, &copy).await;
+
+        if result.is_err() {
+            tracing::error!(
+                reason = self.reason,
+                "the store cannot be rebuilt, and is unchanged"
+            );
+            // The copy's error is the one to report. The next start deletes what is left.
+            let _ = remove(self.new_log);
+        }
+        result
+    }
+
+    /// Copies what can be read from the source into a new store, except for the entries that
+    /// `keeps` rejects.
+    fn copy_store(&self, keeps: Keeps<'_>) -> Result<room::NewStore, log::Error> {
+        let is_outdated = self.dir.join(OUTDATED).exists();
+        let is_ordered = self.is_ordered_by_operator();
+        let store = RocksStore::open(self.new_log, self.identity)?.sharing(find_bodies);
+
+        let unreadable = if is_ordered {
+            UnreadablePolicy::TreatAsDamage
+        } else {
+            UnreadablePolicy::Fail
+        };
+        let old = match DamagedStore::open(self.source, self.identity, unreadable) {
+            Ok(old) => Arc::new(old),
+            Err(error) if error.is_damage() => {
+                tracing::error!(%error, "nothing can be read from the old store");
+                let copied = Copied::default();
+                return Ok(room::NewStore { store, copied });
+            }
+            Err(error) => return Err(error),
+        };
+
+        store.share_files_of(&old);
+        let may_lack_synced_writes = is_outdated || is_ordered || old.has_forgotten();
+        let mut copied = salvage::copy(&*old, &store, may_lack_synced_writes, keeps)?;
+        if copied.is_complete && old.has_forgotten() {
+            copied.is_complete = false;
+        }
+        Ok(room::NewStore { store, copied })
+    }
+
+    /// Handles a cluster of one node whose metadata are missing or may be incomplete in
+    /// `new_store`. No other node can restore them, so the replacement is refused unless an
+    /// operator has ordered it. With that order, the metadata's replica gets its vote back.
+    fn check_sole_metadata_replica(&self, new_store: &RocksStore) -> anyhow::Result<()> {
+        let own_name = &self.config.node.name;
+        let seeds = &self.config.cluster.seeds;
+        let has_other_seeds = seeds.iter().any(|seed| seed.name != *own_name);
+        let is_sole_voter = salvage::is_sole_voter(new_store, GROUP, node_id(own_name))?;
+        let metadata_state = new_store.state(GROUP)?;
+
+        // If the store does not know the voters, the seeds and the join record show whether the
+        // cluster has other nodes.
+        let is_alone =
+            is_sole_voter.unwrap_or_else(|| !has_other_seeds && !self.dir.join(JOINED).exists());
+        let may_have_lost_metadata = metadata_state
+            .as_ref()
+            .is_none_or(|state| state.may_have_lost_log);
+        if !is_alone || !may_have_lost_metadata {
+            return Ok(());
+        }
+        if !self.is_ordered_by_operator() {
+            return self.refuse("no other node has its data. Restore a backup, or");
+        }
+
+        // The metadata decide whether a queue's only replica may vote. The operator has decided it
+        // for the metadata.
+        let mut writes = Vec::new();
+        if let Some(mut state) = metadata_state {
+            state.may_have_lost_log = false;
+            state.is_salvaged = false;
+            writes.push(Write::State {
+                group: GROUP,
+                state,
+            });
+        }
+        let sync = true;
+        new_store.write(&writes, sync)?;
+        Ok(())
+    }
+
+    /// Moves the present store into [`SET_ASIDE`], or deletes it if there is no room for both
+    /// stores.
+    fn move_old_store(&self, rebuilt: &room::Rebuilt) -> anyhow::Result<()> {
+        let set_aside_dir = self.dir.join(SET_ASIDE);
+        let destination = set_aside_dir.join(clock::wall_ms().to_string());
+        fs::create_dir_all(&set_aside_dir)
+            .with_context(|| format!("{} cannot be made", destination.display()))?;
+
+        if rebuilt.has_omitted_entries {
+            // Renaming is atomic and deleting is not: a crash must not leave half a store in `log`.
+            let discarded = self.dir.join(DISCARDED_LOG);
+            data_dir::rename(self.log, &discarded)?;
+            remove(&discarded)?;
+            tracing::warn!(
+                reason = self.reason,
+                "the store is replaced by a part of it; the node fetches the rest from the others"
+            );
+        } else {
+            data_dir::rename(self.log, &destination)?;
+            tracing::warn!(
+                reason = self.reason,
+                is_complete = rebuilt.new.copied.is_complete,
+                place = %destination.display(),
+                "the store is copied and set aside; it takes disk space until the node has caught \
+                 up"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// An old store that a replacement has moved into [`SET_ASIDE`].
+struct SetAsideStore {
+    /// The name of the store's directory: a time in milliseconds since 1970.
+    set_aside_at_ms: u64,
+    path: PathBuf,
+}
+
+/// Lists the set-aside stores of a data directory. Skips what cannot be read or has another name.
+fn set_aside_stores(data_dir: &Path) -> impl Iterator<Item = SetAsideStore> + use<> {
+    readable_entries(&data_dir.join(SET_ASIDE)).filter_map(|entry| {
+        let set_aside_at_ms = entry.file_name().to_str()?.parse().ok()?;
+        Some(SetAsideStore {
+            set_aside_at_ms,
+            path: entry.path(),
+        })
     })
 }
 
-/// Copies what can be read from the store in `source` into a new one in `new_log`.
-fn copy(
-    source: &Path,
-    new_log: &Path,
-    identity: &Identity,
-    is_outdated: bool,
-    is_ordered: bool,
-    keeps: Keeps<'_>,
-) -> Result<(RocksStore, Copied), log::Error> {
-    let new = RocksStore::open(new_log, identity)?.sharing(find_bodies);
-    let unreadable = if is_ordered {
-        UnreadablePolicy::TreatAsDamage
-    } else {
-        UnreadablePolicy::Fail
-    };
-    let copied = match DamagedStore::open(source, identity, unreadable).map(Arc::new) {
-        Ok(old) => {
-            new.share_files_of(&old);
-            let copied = salvage::copy(
-                &*old,
-                &new,
-                is_outdated || is_ordered || old.has_forgotten(),
-                keeps,
-            )?;
-            Copied {
-                is_complete: copied.is_complete && !old.has_forgotten(),
-                ..copied
-            }
-        }
-        Err(error) if error.is_damage() => {
-            tracing::error!(%error, "nothing can be read from the old store");
-            Copied::default()
-        }
-        Err(error) => return Err(error),
-    };
-    Ok((new, copied))
+/// Lists a directory, and ignores all errors.
+fn readable_entries(dir: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    let entries = fs::read_dir(dir).into_iter().flatten();
+    entries.filter_map(Result::ok)
 }
 
-/// The stores that were set aside, each with the time of that in milliseconds since 1970.
-fn set_aside(data_dir: &Path) -> impl Iterator<Item = (u64, PathBuf)> + use<> {
-    let places = fs::read_dir(data_dir.join(SET_ASIDE))
-        .into_iter()
-        .flatten()
-        .flatten();
-    places.filter_map(|place| Some((place.file_name().to_str()?.parse().ok()?, place.path())))
+/// Whether the present store has everything that the set-aside store in `store_dir` has.
+fn is_fully_copied(store_dir: &Path) -> bool {
+    store_dir.join(COPIED).exists() && !store_dir.join(KEPT_FOR).exists()
 }
 
-/// Whether the present store has all that the set-aside one in `place` has.
-fn is_copied(place: &Path) -> bool {
-    place.join(COPIED).exists() && !place.join(KEPT_FOR).exists()
-}
-
-/// Deletes the set-aside stores that were copied completely, for a node that is short of room at
-/// its start.
+/// Deletes the set-aside stores that were copied completely, for a node that is short of disk space
+/// at its start.
 pub(super) fn delete_copied_stores(data_dir: &Path) -> anyhow::Result<()> {
     // An operator's order may name one of them.
     if data_dir.join(REBUILD).exists() {
         return Ok(());
     }
-    for (_, place) in set_aside(data_dir).filter(|(_, place)| is_copied(place)) {
-        tracing::info!(place = %place.display(), "space is short: the node deletes a store that it had set aside");
-        remove(&place)?;
+
+    for store in set_aside_stores(data_dir) {
+        if is_fully_copied(&store.path) {
+            tracing::info!(
+                place = %store.path.display(),
+                "space is short: the node deletes a store that it had set aside"
+            );
+            remove(&store.path)?;
+        }
     }
     Ok(())
 }
 
-/// What deleting the store in `place` would free: the size of the files that it does not share with
-/// another store.
-fn unshared_bytes(place: &Path) -> u64 {
-    let files = fs::read_dir(place)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|file| file.metadata().ok());
-    files
+/// Returns how many bytes deleting the store in `store_dir` would free: the size of the files that
+/// it does not share with another store by hard links.
+fn unshared_bytes(store_dir: &Path) -> u64 {
+    readable_entries(store_dir)
+        .filter_map(|entry| entry.metadata().ok())
         .filter(|file| file.nlink() == 1)
         .map(|file| file.len())
         .sum()
 }
 
-/// Looks after the store of a running node.
-pub(super) struct Keeper {
+/// What one pass of the scrub over the whole store has found.
+enum ScrubOutcome {
+    /// Every record could be read.
+    Intact,
+    /// Some records are damaged. Their replicas were told, and repair them.
+    DamagedRecords,
+    /// The pass has ended early, at an error that no replica can repair.
+    Failed(log::Error),
+}
+
+/// A pass of the scrub, and the result of its latest step.
+struct ScrubStep {
+    pass: Scrub,
+    progress: Result<ScrubProgress, log::Error>,
+}
+
+/// Reads the next [`SCRUB_STEP_BYTES`] of `pass`, or of a new pass if there is none. Blocks.
+///
+/// # Errors
+/// Fails if a new pass cannot begin. An error of the step itself is in [`ScrubStep::progress`].
+fn scrub_step(store: &dyn LogStore, pass: Option<Scrub>) -> Result<ScrubStep, log::Error> {
+    let mut pass = match pass {
+        Some(pass) => pass,
+        None => Scrub::new(store)?,
+    };
+    let progress = pass.step(store, SCRUB_STEP_BYTES);
+    Ok(ScrubStep { pass, progress })
+}
+
+/// The background work on the store of a running node: deletes set-aside stores, scrubs the store
+/// (reads all of it to find damage early), and verifies it when another node asks.
+pub(super) struct StoreMaintenance {
     pub(super) data_dir: PathBuf,
     pub(super) node: NodeId,
     pub(super) store: Arc<dyn LogStore>,
@@ -351,48 +484,52 @@ pub(super) struct Keeper {
     pub(super) admin: Admin,
 }
 
-impl Keeper {
-    /// Deletes set-aside stores once they are not needed, and then scrubs the store for as long as
-    /// the node runs. Begins when `has_joined` becomes true.
+impl StoreMaintenance {
+    /// Waits until `has_joined` becomes true, and then maintains the store for as long as the node
+    /// runs.
     pub(super) async fn run(self, mut has_joined: watch::Receiver<bool>) {
         if has_joined.wait_for(|has_joined| *has_joined).await.is_err() {
             return;
         }
-        tokio::join!(self.keep(), self.verify_on_request());
+        tokio::join!(self.clean_up_then_scrub(), self.verify_on_request());
     }
 
-    /// Reads the whole store without pauses whenever another node is about to rely on it: see
-    /// [`room`].
+    /// Reads the whole store without pauses whenever another node is about to rely on it, because
+    /// that node has no [`room`] to copy all of its own store.
     async fn verify_on_request(&self) {
         let mut requests = self.admin.verification().subscribe();
-        while let Ok(id) = requests
-            .wait_for(|asked| asked.id > 0 && asked.is_intact.is_none())
-            .await
-            .map(|asked| asked.id)
-        {
+        let is_unanswered = |request: &Verification| request.id > 0 && request.is_intact.is_none();
+        loop {
+            let id = match requests.wait_for(is_unanswered).await {
+                Ok(request) => request.id,
+                Err(_closed) => return,
+            };
             tracing::info!(
                 "the node verifies its store for another that has no room to rebuild its own"
             );
-            let is_intact = Some(matches!(
-                self.read_store(Duration::ZERO).await,
-                Ok(Ok(true))
-            ));
+            let outcome = self.read_store(Duration::ZERO).await;
+            let is_intact = matches!(outcome, Ok(ScrubOutcome::Intact));
+
             self.admin.verification().send_if_modified(|latest| {
-                let is_answer = latest.id == id;
-                if is_answer {
-                    *latest = Verification { id, is_intact };
+                // A request that has arrived meanwhile needs a pass of its own.
+                if latest.id != id {
+                    return false;
                 }
-                is_answer
+                latest.is_intact = Some(is_intact);
+                true
             });
         }
     }
 
-    async fn keep(&self) {
-        for (_, place) in set_aside(&self.data_dir) {
-            if let Err(error) = self.release(place.clone()).await {
-                tracing::error!(place = %place.display(), %error, "a set-aside store stays");
+    /// Deletes each set-aside store once it is not needed, and then scrubs the store periodically.
+    /// Never returns.
+    async fn clean_up_then_scrub(&self) {
+        for store in set_aside_stores(&self.data_dir) {
+            if let Err(error) = self.delete_when_unneeded(store.path.clone()).await {
+                tracing::error!(place = %store.path.display(), %error, "a set-aside store stays");
             }
         }
+
         loop {
             if let Err(error) = self.scrub().await {
                 tracing::error!(%error, "the scrub of the store has failed");
@@ -401,70 +538,97 @@ impl Keeper {
         }
     }
 
-    /// Waits until the store in `place` is not needed, and deletes it. Keeps it for good if not all
-    /// of it could be copied, and a queue has lost entries or has no replica on another node.
-    async fn release(&self, place: PathBuf) -> anyhow::Result<()> {
-        while self.may_need(&place).await? {
-            sleep(POLL).await;
+    /// Waits until the set-aside store in `store_dir` is not needed, and deletes it.
+    ///
+    /// # Errors
+    /// Fails, and keeps the store for good, if not all of it could be copied and a queue has lost
+    /// entries or has no replica on another node.
+    async fn delete_when_unneeded(&self, store_dir: PathBuf) -> anyhow::Result<()> {
+        while self.is_still_needed(&store_dir).await? {
+            sleep(CATCH_UP_POLL_INTERVAL).await;
         }
-        let kept_for = place.join(KEPT_FOR);
-        let catalog = self.view.catalog();
-        let has_given_up = |group| {
-            self.store
-                .state(group)
-                .is_ok_and(|state| state.is_some_and(|state| state.has_given_up))
-        };
-        let alone = catalog
-            .all_queues()
-            .filter(|queue| queue.replicas() == [self.node] || has_given_up(queue.group));
-        let mut alone: Vec<String> = alone.map(|queue| queue.resource().to_string()).collect();
-        if catalog.nodes().count() == 1 || has_given_up(GROUP) {
-            alone.push("all definitions, and the queues in them".to_owned());
-        }
-        if !alone.is_empty() && !place.join(COPIED).exists() && !kept_for.exists() {
-            data_dir::store_text(&kept_for, &alone.join("\n"))?;
+
+        let kept_for = store_dir.join(KEPT_FOR);
+        let at_risk = self.data_without_other_copy();
+        if !at_risk.is_empty() && !store_dir.join(COPIED).exists() && !kept_for.exists() {
+            data_dir::store_text(&kept_for, &at_risk.join("\n"))?;
         }
         anyhow::ensure!(
             !kept_for.exists(),
             "it may have the only copy of messages of the queues in its file {KEPT_FOR}; delete it \
              when you have checked them"
         );
-        tracing::info!(place = %place.display(), "the node has caught up, and deletes the store that it had set aside");
-        Ok(spawn_blocking(move || fs::remove_dir_all(place)).await??)
+
+        tracing::info!(
+            place = %store_dir.display(),
+            "the node has caught up, and deletes the store that it had set aside"
+        );
+        spawn_blocking(move || fs::remove_dir_all(store_dir)).await??;
+        Ok(())
     }
 
-    /// Whether the set-aside store in `place` is still to be kept. That is so until every replica
-    /// has caught up. If its space is needed, it is only so until the repairs have shown whether
-    /// another node has what could not be copied.
-    async fn may_need(&self, place: &Path) -> anyhow::Result<bool> {
-        let owned = place.to_owned();
-        let (bytes, is_copied) =
-            spawn_blocking(move || (unshared_bytes(&owned), is_copied(&owned))).await?;
-        let is_repaired =
-            |state: ReplicaState| state.unverified_end == 0 && state.verifies_again_at == 0;
+    /// Names, for an operator, the queues and definitions of which a set-aside store may have the
+    /// only copy: those without a replica on another node, and those that have given up entries.
+    fn data_without_other_copy(&self) -> Vec<String> {
+        let catalog = self.view.catalog();
+        let mut names = Vec::new();
+        for queue in catalog.all_queues() {
+            if queue.replicas() == [self.node] || self.has_given_up_entries(queue.group) {
+                names.push(queue.resource().to_string());
+            }
+        }
+        if catalog.nodes().count() == 1 || self.has_given_up_entries(GROUP) {
+            names.push("all definitions, and the queues in them".to_owned());
+        }
+        names
+    }
+
+    /// Whether this node's replica of `group` has given up entries that it could not repair.
+    fn has_given_up_entries(&self, group: GroupId) -> bool {
+        matches!(self.store.state(group), Ok(Some(state)) if state.has_given_up)
+    }
+
+    /// Whether the set-aside store in `store_dir` must still be kept.
+    ///
+    /// Normally it is kept until every replica has caught up. If its disk space is needed, it is
+    /// only kept until the repairs have shown whether another node has what could not be copied.
+    async fn is_still_needed(&self, store_dir: &Path) -> anyhow::Result<bool> {
+        let store_dir = store_dir.to_owned();
+        let inspect = move || (unshared_bytes(&store_dir), is_fully_copied(&store_dir));
+        let (bytes, is_copied) = spawn_blocking(inspect).await?;
+
         let has_caught_up =
             |state: ReplicaState| !state.may_have_lost_log && state.unverified_end == 0;
-        if self.do_all_replicas(has_caught_up).await? {
+        if self.all_replicas_satisfy(has_caught_up).await? {
             return Ok(false);
         }
         if self.disk_space.can_spare(bytes) {
             return Ok(true);
         }
-        Ok(!is_copied && !self.do_all_replicas(is_repaired).await?)
+        if is_copied {
+            return Ok(false);
+        }
+
+        let is_repaired =
+            |state: ReplicaState| state.unverified_end == 0 && state.verifies_again_at == 0;
+        let are_all_repaired = self.all_replicas_satisfy(is_repaired).await?;
+        Ok(!are_all_repaired)
     }
 
     /// Whether each replica that this node should have is stored, with a state that passes `test`.
-    async fn do_all_replicas(&self, test: fn(ReplicaState) -> bool) -> anyhow::Result<bool> {
-        let store = self.store.clone();
+    async fn all_replicas_satisfy(&self, test: fn(ReplicaState) -> bool) -> anyhow::Result<bool> {
         let catalog = self.view.catalog();
-        let here = catalog
+        let mut groups: Vec<GroupId> = catalog
             .all_queues()
-            .filter(|queue| queue.replicas().contains(&self.node));
-        let groups: Vec<GroupId> = here.map(|queue| queue.group).chain([GROUP]).collect();
-        let passes = move |group| {
-            store
-                .state(group)
-                .is_ok_and(|state| state.is_some_and(test))
+            .filter(|queue| queue.replicas().contains(&self.node))
+            .map(|queue| queue.group)
+            .collect();
+        groups.push(GROUP);
+
+        let store = self.store.clone();
+        let passes = move |group| match store.state(group) {
+            Ok(Some(state)) => test(state),
+            Ok(None) | Err(_) => false,
         };
         Ok(spawn_blocking(move || groups.into_iter().all(passes)).await?)
     }
@@ -473,42 +637,51 @@ impl Keeper {
     /// the node, but only when all other replicas can vote: the damage has done no harm yet, and
     /// the queues need this node's votes.
     async fn scrub(&self) -> anyhow::Result<()> {
-        let Err(error) = self.read_store(SCRUB_STEP_PAUSE).await? else {
+        let ScrubOutcome::Failed(error) = self.read_store(SCRUB_STEP_PAUSE).await? else {
             return Ok(());
         };
         if !error.is_damage() {
             return Err(error.into());
         }
-        tracing::error!(%error, "the scrub has found damage; the store is replaced when all other replicas can vote");
+
+        tracing::error!(
+            %error,
+            "the scrub has found damage; the store is replaced when all other replicas can vote"
+        );
         loop {
-            sleep(TURN_SPREAD.mul_f64(rand::random())).await;
+            sleep(RESTART_JITTER_MAX.mul_f64(rand::random())).await;
             if self.admin.can_all_replicas_vote().await {
-                fatal::stop(&error)
+                fatal::stop(&error);
             }
         }
     }
 
-    /// Returns whether every record was intact.
-    async fn read_store(&self, pause: Duration) -> anyhow::Result<Result<bool, log::Error>> {
+    /// Reads every record of the store, with `pause` before each step. Reports a damaged record to
+    /// the replica that can repair it.
+    async fn read_store(&self, pause: Duration) -> anyhow::Result<ScrubOutcome> {
         let mut pass = None;
-        let mut is_intact = true;
+        let mut outcome = ScrubOutcome::Intact;
         loop {
             sleep(pause).await;
             let store = self.store.clone();
-            let step = spawn_blocking(move || {
-                let mut scrub = pass.map_or_else(|| Scrub::new(&*store), Ok)?;
-                Ok((scrub.step(&*store, SCRUB_STEP_BYTES), scrub))
-            });
-            pass = match step.await? {
-                Ok((Ok(ScrubProgress::Unfinished), scrub)) => Some(scrub),
-                Ok((Err(error), scrub)) if let Some(group) = error.repairable_by() => {
-                    self.directory
-                        .deliver_always(group, Inbound::Group(Event::Damaged(error.into())));
-                    is_intact = false;
-                    Some(scrub)
-                }
-                ended => return Ok(ended.and_then(|(step, _)| step.map(|_| is_intact))),
+            let step = match spawn_blocking(move || scrub_step(&*store, pass)).await? {
+                Ok(step) => step,
+                Err(error) => return Ok(ScrubOutcome::Failed(error)),
             };
+            pass = Some(step.pass);
+
+            match step.progress {
+                Ok(ScrubProgress::Unfinished) => {}
+                Ok(ScrubProgress::Finished) => return Ok(outcome),
+                Err(error) => {
+                    let Some(group) = error.repairable_by() else {
+                        return Ok(ScrubOutcome::Failed(error));
+                    };
+                    let damage = Inbound::Group(Event::Damaged(error.into()));
+                    self.directory.deliver_always(group, damage);
+                    outcome = ScrubOutcome::DamagedRecords;
+                }
+            }
         }
     }
 }

@@ -102,7 +102,7 @@ impl Node {
             tracing::info!(node = config.node.name, "ready");
             let order = tokio::select! {
                 drained = drains.wait_for(|drains| *drains) => drained.is_err().then_some(None),
-                order = shutdown.next() => Some(order?),
+                order = shutdown.wait() => Some(order?),
             };
             let is_drained = order.is_none();
             tracing::info!(drains = is_drained, "no longer serving clients");
@@ -113,7 +113,7 @@ impl Node {
                 Some(next) => Some(next),
                 None => tokio::select! {
                     revived = drains.wait_for(|drains| !*drains) => revived.is_err().then_some(None),
-                    order = shutdown.next() => Some(order?),
+                    order = shutdown.wait() => Some(order?),
                 },
             };
             watch.abort();

@@ -49,7 +49,7 @@ pub(super) async fn run_stopped(
 }
 
 /// Answers `ping` until `joining` is done.
-pub(super) async fn answer_during<T>(
+pub(super) async fn answer_calls_during<T>(
     config: &Config,
     tls: Option<&Credentials>,
     joining: impl Future<Output = anyhow::Result<T>>,

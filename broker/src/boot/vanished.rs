@@ -1,4 +1,7 @@
-//! Tells a store that has vanished from that of a new node, by a file beside the store.
+//! Detects a store that has vanished, such as on a volume that was not mounted.
+//!
+//! A new node has no store either. The file [`CLUSTER_SIZE`] beside the store tells the two cases
+//! apart: only a node that has been a member of a cluster has it.
 
 use std::path::Path;
 use std::{fs, io};
@@ -11,53 +14,74 @@ use warren_host::data_dir::{
 
 use super::rebuild::NEW_LOG;
 
-/// Prepares the start of a node whose store may have vanished. Returns whether its cluster had
-/// other nodes: without data, it must then catch up from them, and not bootstrap another cluster.
+/// What the data directory says about the node's cluster before this start.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FormerCluster {
+    /// The node is new, or was the only node of its cluster.
+    NoOtherNodes,
+    /// The cluster had other nodes. Without data, this node must catch up from them, and must not
+    /// bootstrap another cluster.
+    HadOtherNodes,
+}
+
+/// Checks whether the store in the data directory `dir` has vanished, and if so prepares the
+/// directory for a start without it.
 ///
 /// # Errors
 /// [`log::Error::Unusable`] if the store of a cluster of one has vanished, and no operator has
 /// accepted that.
-pub(super) fn check(dir: &Path) -> anyhow::Result<bool> {
+pub(super) fn check(dir: &Path) -> anyhow::Result<FormerCluster> {
     let log = dir.join(LOG);
-    let order = dir.join(REBUILD);
-    // If the file cannot be read, the operator decides.
-    let size = stored_number(&dir.join(CLUSTER_SIZE)).unwrap_or(1);
+    let rebuild_marker = dir.join(REBUILD);
+    // An unreadable file counts as a cluster of one, for which the operator decides.
+    let cluster_size = stored_number(&dir.join(CLUSTER_SIZE)).unwrap_or(1);
+    let former_cluster = if cluster_size > 1 {
+        FormerCluster::HadOtherNodes
+    } else {
+        FormerCluster::NoOtherNodes
+    };
+
     // The store is also missing while a rebuild replaces it.
-    let is_replaced = dir.join(DAMAGE).exists() || dir.join(NEW_LOG).exists();
-    let is_put_back = fs::read_to_string(&order).is_ok_and(|name| !name.trim().is_empty());
-    if size == 0 || is_replaced || is_put_back || !is_empty(&log) {
-        return Ok(size > 1);
+    let is_being_replaced = dir.join(DAMAGE).exists() || dir.join(NEW_LOG).exists();
+    let restores_set_aside_store =
+        fs::read_to_string(&rebuild_marker).is_ok_and(|name| !name.trim().is_empty());
+    let is_new_node = cluster_size == 0;
+    if is_new_node || is_being_replaced || restores_set_aside_store || !is_empty(&log) {
+        return Ok(former_cluster);
     }
-    if size > 1 {
-        tracing::error!(path = %log.display(), "the store has vanished; the node catches up from the others");
-        // A node with this directory does not ask to join, which it could not with the files that
-        // it keeps.
+
+    if former_cluster == FormerCluster::HadOtherNodes {
+        tracing::error!(
+            path = %log.display(),
+            "the store has vanished; the node catches up from the others"
+        );
+        // With a store's directory, the node sends no join request. Joining would fail, because the
+        // data directory is not empty.
         fs::create_dir_all(&log).context("the new store cannot be made")?;
-    } else if order.exists() {
-        [JOINED, DIRECTORY, CLUSTER_SIZE, FORMAT]
-            .iter()
-            .try_for_each(|name| remove(&dir.join(name)))?;
+    } else if rebuild_marker.exists() {
+        // The operator has accepted the loss, so the node starts as a new one.
+        for name in [JOINED, DIRECTORY, CLUSTER_SIZE, FORMAT] {
+            remove(&dir.join(name))?;
+        }
     } else {
         let reason = format!(
             "its store {} has vanished, and no other node has its data. Put it back, or create the \
              file {} to go on without any messages and definitions",
             log.display(),
-            order.display()
+            rebuild_marker.display()
         );
-        return Err(log::Error::Unusable {
-            path: dir.to_owned(),
-            reason,
-        }
-        .into());
+        let path = dir.to_owned();
+        return Err(log::Error::Unusable { path, reason }.into());
     }
+
     // There is nothing to rebuild, and a forced recovery concerned the store that is gone.
-    [RECOVERED, REBUILD]
-        .iter()
-        .try_for_each(|name| remove(&dir.join(name)))?;
-    Ok(size > 1)
+    remove(&dir.join(RECOVERED))?;
+    remove(&rebuild_marker)?;
+    Ok(former_cluster)
 }
 
-/// Whether the store's directory is missing or empty.
+/// Whether the store's directory is missing or empty. The file system's `lost+found` does not
+/// count.
 pub(super) fn is_empty(log: &Path) -> bool {
     match fs::read_dir(log) {
         Ok(mut files) => files.all(|file| file.is_ok_and(|file| file.file_name() == "lost+found")),

@@ -374,7 +374,7 @@ fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Pa
     let answer =
         answer.ok_or_else(|| failed("the node does not support join requests".to_owned()))?;
     let asked_id = invocation.request().parse("data_dir_id")?;
-    joining::accept(&config.node.data_dir, asked_id, answer)
+    joining::store_answer(&config.node.data_dir, asked_id, answer)
         .map_err(|error| failed(format!("{error:#}")))?;
     Ok(rows)
 }

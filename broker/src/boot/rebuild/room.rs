@@ -24,169 +24,274 @@ use warren_store::{RocksStore, WORKING_BYTES};
 
 use crate::joining;
 
-/// A copy beside which the old store stays must leave this much room for the node to run. One that
-/// has failed is tried again with this much more.
-const ROOM_BYTES: u64 = 16 << 20;
-/// How often the node looks for room, and asks for the result of a verification.
-const POLL: Duration = Duration::from_secs(1);
-/// After a refusal, the node asks again after this many polls. Each request can make the others
-/// read their stores.
-const REFUSED_POLLS: u64 = 20;
+/// The free space that a full copy must leave for the node to run. A copy that did not fit is tried
+/// again when the free space has grown by as much.
+const HEADROOM_BYTES: u64 = 16 << 20;
+/// How often the node checks the free space, and asks for the result of a verification.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// After the other nodes have refused a verification, the node asks again after this many polls.
+/// Each request can make them read their whole stores.
+const POLLS_PER_REQUEST: u64 = 20;
+/// Time limit for one call to another node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A new store, and how much of the old one could be read.
-type Made = (RocksStore, Copied);
+/// Copies the old store into a new one, except for the entries that its argument rejects.
+type CopyStore<'a> = &'a dyn Fn(Keeps<'_>) -> Result<NewStore, log::Error>;
 
-/// The new store.
-pub(super) struct Rebuilt {
-    pub(super) new: RocksStore,
+/// The open copy of an old store.
+pub(super) struct NewStore {
+    pub(super) store: RocksStore,
+    /// How much of the old store could be read.
     pub(super) copied: Copied,
-    /// Whether it lacks entries that the old store has, so that there is no room for both.
-    pub(super) has_given_up: bool,
 }
 
-/// Calls `copy`, which makes a store in `new_log`, until that fits.
-pub(super) async fn copy_within(
+/// A new store that fits on the disk.
+pub(super) struct Rebuilt {
+    pub(super) new: NewStore,
+    /// Whether entries were left out to make the copy fit. There is then no room to keep the old
+    /// store.
+    pub(super) has_omitted_entries: bool,
+}
+
+/// Why the node cannot make a smaller copy by leaving out entries.
+#[derive(Debug, thiserror::Error)]
+enum Obstacle {
+    #[error("it is to be put back as a whole")]
+    MustBeWhole,
+    #[error("it knows no other node: name one in cluster.seeds, if there is one")]
+    NoOtherNode,
+    #[error("the other nodes cannot vouch for their copies: {}", .0.join("; "))]
+    NotVerified(Vec<String>),
+    #[error(transparent)]
+    InvalidAnswer(serde_json::Error),
+    #[error("what it cannot read may belong to a queue that has no other replica")]
+    UnreadableMayBeOnlyCopy,
+    #[error("it would fill the disk while it fetches what it has given up")]
+    NoRoomToFetch,
+    #[error("what no other node has does not fit either")]
+    StillTooLarge,
+}
+
+/// The result of trying to copy the store without some of its entries.
+enum PartialCopy {
+    Fits(Box<Rebuilt>),
+    Impossible(Obstacle),
+}
+
+/// Which entries a partial copy keeps although other nodes have them.
+#[derive(Clone, Copy)]
+enum KeptEntries {
+    /// Long entries, and short ones while half of the free space is left. The other half is for the
+    /// entries that no other node has.
+    LongAndSomeShort,
+    /// Only long entries, whose bodies are in blob files. They take no room, unless the file system
+    /// has no hard links.
+    Long,
+    Nothing,
+}
+
+/// Calls `copy`, which makes a store in `new_log`, until that store fits on the disk. Waits for
+/// free space for as long as it takes. With `may_omit_entries`, also tries copies without entries
+/// that other nodes have.
+pub(super) async fn copy_to_fit(
     config: &Config,
     tls: Option<&Credentials>,
     new_log: &Path,
-    may_give_up: bool,
-    copy: &dyn Fn(Keeps<'_>) -> Result<Made, log::Error>,
+    may_omit_entries: bool,
+    copy: CopyStore<'_>,
 ) -> anyhow::Result<Rebuilt> {
-    let dir = &config.node.data_dir;
-    let free = || free_bytes(dir).unwrap_or(u64::MAX);
-    let attempt = |keeps: Keeps<'_>, free_min| {
-        let fitting = match copy(keeps) {
-            Ok(made) => Some(made).filter(|_| free() >= free_min),
-            Err(log::Error::NoSpace { .. }) => None,
-            Err(error) => return Err(anyhow::Error::from(error)),
-        };
-        if fitting.is_none() {
-            remove(new_log)?;
-        }
-        Ok(fitting)
+    let copier = Copier {
+        config,
+        tls,
+        new_log,
+        may_omit_entries,
+        copy,
     };
+    remove(new_log)?;
     // The node makes its reserve again when there is room.
-    [new_log, &dir.join(RESERVE)]
-        .into_iter()
-        .try_for_each(remove)?;
+    remove(&config.node.data_dir.join(RESERVE))?;
+
     loop {
-        let room = free();
-        if let Some((new, copied)) = attempt(&|_, _| true, ROOM_BYTES)? {
+        let free_before_copy = copier.free_bytes();
+        if let Some(new) = copier.try_copy(&|_, _| true, HEADROOM_BYTES)? {
             return Ok(Rebuilt {
                 new,
-                copied,
-                has_given_up: false,
+                has_omitted_entries: false,
             });
         }
-        let mut may_ask = may_give_up;
-        let mut why = "it is to be put back as a whole".to_owned();
-        for poll in (0_u64..).take_while(|_| free() < room.saturating_add(ROOM_BYTES)) {
-            if may_ask && poll % REFUSED_POLLS == 0 {
-                let copies = verified_copies(config, tls).await;
-                may_ask = copies.is_err();
-                why = match copies {
-                    Ok(copies) => {
-                        match give_up(&copies, room, &free, &|keeps| attempt(keeps, 0))? {
-                            Ok(rebuilt) => return Ok(rebuilt),
-                            Err(why) => remove(new_log).map(|()| why.to_owned())?,
-                        }
-                    }
-                    Err(why) => why,
-                };
+        if let Some(rebuilt) = copier.copy_partly_or_wait(free_before_copy).await? {
+            return Ok(rebuilt);
+        }
+    }
+}
+
+/// The arguments of [`copy_to_fit`], which all its attempts share.
+struct Copier<'a> {
+    config: &'a Config,
+    tls: Option<&'a Credentials>,
+    new_log: &'a Path,
+    may_omit_entries: bool,
+    copy: CopyStore<'a>,
+}
+
+impl Copier<'_> {
+    /// The free space on the data directory's disk. If it is unknown, it counts as unlimited.
+    fn free_bytes(&self) -> u64 {
+        free_bytes(&self.config.node.data_dir).unwrap_or(u64::MAX)
+    }
+
+    /// Copies the entries that `keeps` accepts. If the copy does not fit, or leaves less than
+    /// `free_bytes_min`, deletes it and returns `None`.
+    fn try_copy(&self, keeps: Keeps<'_>, free_bytes_min: u64) -> anyhow::Result<Option<NewStore>> {
+        match (self.copy)(keeps) {
+            Ok(new) => {
+                if self.free_bytes() >= free_bytes_min {
+                    return Ok(Some(new));
+                }
+                // Close the store before its files are deleted.
+                drop(new);
             }
-            if poll % REFUSED_POLLS == 0 {
+            Err(log::Error::NoSpace { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+        remove(self.new_log)?;
+        Ok(None)
+    }
+
+    /// Tries to make a partial copy, after a full one did not fit into `free_before_copy` bytes.
+    /// Returns `None` once the free space has grown enough to try a full copy again.
+    async fn copy_partly_or_wait(&self, free_before_copy: u64) -> anyhow::Result<Option<Rebuilt>> {
+        let free_for_retry = free_before_copy.saturating_add(HEADROOM_BYTES);
+        let mut should_ask_peers = self.may_omit_entries;
+        let mut obstacle = Obstacle::MustBeWhole;
+        let mut polls: u64 = 0;
+
+        while self.free_bytes() < free_for_retry {
+            let is_request_due = polls.is_multiple_of(POLLS_PER_REQUEST);
+            if is_request_due && should_ask_peers {
+                match verified_copies(self.config, self.tls).await {
+                    Ok(copies) => {
+                        should_ask_peers = false;
+                        match self.copy_partly(&copies, free_before_copy)? {
+                            PartialCopy::Fits(rebuilt) => return Ok(Some(*rebuilt)),
+                            PartialCopy::Impossible(reason) => obstacle = reason,
+                        }
+                        remove(self.new_log)?;
+                    }
+                    Err(reason) => obstacle = reason,
+                }
+            }
+            if is_request_due {
                 tracing::error!(
-                    why,
-                    free = room,
+                    why = obstacle.to_string(),
+                    free = free_before_copy,
                     "there is no room to rebuild the store: the node keeps all of it, and waits"
                 );
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
+            polls += 1;
+        }
+        Ok(None)
+    }
+
+    /// Copies the store with ever fewer of the entries that other nodes have, according to
+    /// `copies`, until the copy fits into `free_before_copy` bytes.
+    fn copy_partly(&self, copies: &[Copies], free_before_copy: u64) -> anyhow::Result<PartialCopy> {
+        let attempts = [
+            KeptEntries::LongAndSomeShort,
+            KeptEntries::Long,
+            KeptEntries::Nothing,
+        ];
+        for kept_entries in attempts {
+            let omitted_bytes = Cell::new(0);
+            let keeps = |group, entry: &Stripped| {
+                let is_on_other_nodes = copies::include(copies, group, entry.entry.index);
+                if !is_on_other_nodes || self.keeps_anyway(kept_entries, entry, free_before_copy) {
+                    return true;
+                }
+                omitted_bytes.set(omitted_bytes.get() + entry.len() as u64);
+                false
+            };
+            let Some(new) = self.try_copy(&keeps, 0)? else {
+                continue;
+            };
+
+            if !new.copied.is_complete && !copies::exist_for_all(copies) {
+                return Ok(PartialCopy::Impossible(Obstacle::UnreadableMayBeOnlyCopy));
+            }
+            if free_before_copy < omitted_bytes.get().min(WORKING_BYTES) {
+                return Ok(PartialCopy::Impossible(Obstacle::NoRoomToFetch));
+            }
+            return Ok(PartialCopy::Fits(Box::new(Rebuilt {
+                new,
+                has_omitted_entries: true,
+            })));
+        }
+        Ok(PartialCopy::Impossible(Obstacle::StillTooLarge))
+    }
+
+    /// Whether a partial copy keeps `entry`, which it could also fetch from other nodes later.
+    fn keeps_anyway(&self, kept: KeptEntries, entry: &Stripped, free_before_copy: u64) -> bool {
+        let is_long = entry.whole_len() >= BODY_LEN_MIN;
+        match kept {
+            KeptEntries::LongAndSomeShort => {
+                is_long || self.free_bytes() > HEADROOM_BYTES + free_before_copy / 2
+            }
+            KeptEntries::Long => is_long,
+            KeptEntries::Nothing => false,
         }
     }
 }
 
-/// Copies with ever fewer of the entries that `copies` covers, until that fits. The inner error
-/// says why none will do.
-fn give_up(
-    copies: &[Copies],
-    room: u64,
-    free: &dyn Fn() -> u64,
-    attempt: &dyn Fn(Keeps<'_>) -> anyhow::Result<Option<Made>>,
-) -> anyhow::Result<Result<Rebuilt, &'static str>> {
-    // A long entry takes no room, unless the file system has no hard links. Half of the room is for
-    // what must be kept.
-    let steps: [&dyn Fn(&Stripped) -> bool; 3] = [
-        &|entry| entry.whole_len() >= BODY_LEN_MIN || free() > ROOM_BYTES + room / 2,
-        &|entry| entry.whole_len() >= BODY_LEN_MIN,
-        &|_| false,
-    ];
-    for is_spared in steps {
-        let left_out = Cell::new(0);
-        let keeps = |group, entry: &Stripped| {
-            let keeps = !copies::include(copies, group, entry.entry.index) || is_spared(entry);
-            left_out.set(left_out.get() + if keeps { 0 } else { entry.len() as u64 });
-            keeps
-        };
-        let Some((new, copied)) = attempt(&keeps)? else {
-            continue;
-        };
-        return Ok(if !copied.is_complete && !copies::exist_for_all(copies) {
-            Err("what it cannot read may belong to a queue that has no other replica")
-        } else if room < left_out.get().min(WORKING_BYTES) {
-            Err("it would fill the disk while it fetches what it has given up")
-        } else {
-            Ok(Rebuilt {
-                new,
-                copied,
-                has_given_up: true,
-            })
-        });
-    }
-    Ok(Err("what no other node has does not fit either"))
-}
-
-/// The other nodes' copies, or why they do not vouch for them.
+/// Asks the cluster to verify its stores, and returns which of this node's entries have intact
+/// copies there. Tries one known node after the other, until one does not refuse.
 async fn verified_copies(
     config: &Config,
     tls: Option<&Credentials>,
-) -> Result<Vec<Copies>, String> {
-    let own = config.node.name.as_str();
-    let seeds = config
-        .cluster
-        .seeds
-        .iter()
-        .filter(|seed| seed.name != own)
-        .map(|seed| seed.address.to_string());
-    let joined = joining::read(&config.node.data_dir)
-        .ok()
-        .flatten()
-        .unwrap_or_default();
-    let request = Request::new("verify_copies")
-        .with("node", own)
-        .with("id", clock::wall_ms());
-    let mut refusals = Vec::new();
-    for address in seeds.chain(joined.peers(own).into_iter().map(|peer| peer.address)) {
-        refusals.push(loop {
-            match joining::call(config, &address, tls.cloned(), &request, CALL_TIMEOUT).await {
-                Ok(rows) if rows.is_empty() => sleep(POLL).await,
-                Ok(rows) => {
-                    return rows[1..]
-                        .iter()
-                        .map(|row| serde_json::from_str(row))
-                        .collect::<Result<_, _>>()
-                        .map_err(|error| error.to_string());
-                }
-                Err(failure) => break failure.text,
-            }
-        });
+) -> Result<Vec<Copies>, Obstacle> {
+    let addresses = other_nodes_addresses(config);
+    if addresses.is_empty() {
+        return Err(Obstacle::NoOtherNode);
     }
-    Err(match refusals.is_empty() {
-        true => "it knows no other node: name one in cluster.seeds, if there is one".to_owned(),
-        false => format!(
-            "the other nodes cannot vouch for their copies: {}",
-            refusals.join("; ")
-        ),
-    })
+    let request = Request::new("verify_copies")
+        .with("node", config.node.name.as_str())
+        .with("id", clock::wall_ms());
+
+    let mut refusals = Vec::new();
+    for address in addresses {
+        loop {
+            match joining::call(config, &address, tls.cloned(), &request, CALL_TIMEOUT).await {
+                // The verification is still running.
+                Ok(rows) if rows.is_empty() => sleep(POLL_INTERVAL).await,
+                // The first row only says that the verification has ended.
+                Ok(rows) => return parse_copies(&rows[1..]),
+                Err(failure) => {
+                    refusals.push(failure.text);
+                    break;
+                }
+            }
+        }
+    }
+    Err(Obstacle::NotVerified(refusals))
+}
+
+/// The addresses of the other nodes: first the seeds, then the members at the time of joining.
+fn other_nodes_addresses(config: &Config) -> Vec<String> {
+    let own_name = config.node.name.as_str();
+    let mut addresses = Vec::new();
+    for seed in &config.cluster.seeds {
+        if seed.name != own_name {
+            addresses.push(seed.address.to_string());
+        }
+    }
+    if let Ok(Some(joined)) = joining::read(&config.node.data_dir) {
+        addresses.extend(joined.peers(own_name).into_iter().map(|peer| peer.address));
+    }
+    addresses
+}
+
+fn parse_copies(rows: &[String]) -> Result<Vec<Copies>, Obstacle> {
+    rows.iter()
+        .map(|row| serde_json::from_str(row).map_err(Obstacle::InvalidAnswer))
+        .collect()
 }

@@ -10,16 +10,19 @@ use warren_model::name::node_id;
 
 use crate::process::test_switch;
 
-/// The secret that both ends prove to know.
+/// The cluster's shared secret. Both ends of a connection to a cluster port prove that they know
+/// it.
 pub fn secret(cluster: &Cluster) -> Secret {
     Secret::new(cluster.shared_secret().to_owned())
 }
 
 /// The format versions of this build. For tests of rolling upgrades, it can claim the next one too.
 pub fn versions() -> Versions {
-    Versions::new(
-        test_switch("WARREN_TEST_NEXT_VERSION").map_or(version::LATEST, |_| version::NEXT),
-    )
+    if test_switch("WARREN_TEST_NEXT_VERSION").is_some() {
+        Versions::new(version::NEXT)
+    } else {
+        Versions::new(version::LATEST)
+    }
 }
 
 /// How this node presents itself on its cluster port. It advertises no address.
@@ -41,12 +44,10 @@ pub(crate) fn identity(config: &Config, incarnation: u64, data_dir_id: u64) -> I
 
 /// Reads the credentials for mutual TLS; `None` if TLS is off.
 pub fn credentials(cluster: &Cluster) -> Result<Option<Credentials>, tls::Error> {
-    cluster
-        .tls
-        .cert_file
-        .is_some()
-        .then(|| Credentials::read(cluster.tls.clone()))
-        .transpose()
+    if cluster.tls.cert_file.is_none() {
+        return Ok(None);
+    }
+    Credentials::read(cluster.tls.clone()).map(Some)
 }
 
 /// Sends a request to the node at `address`. Returns once the node has accepted the call.
@@ -56,33 +57,26 @@ pub async fn call(
     tls: Option<Credentials>,
     request: &Request,
 ) -> Result<AdminRows, Failure> {
-    admin_call(
-        address,
-        &cluster.name,
-        secret(cluster),
-        tls,
-        request.encode(),
-    )
-    .await
-    .map_err(|error| match failure(error) {
-        Failure {
-            kind: Cause::Unavailable,
-            text,
-        } => Failure::new(Cause::Unreachable, text),
-        other => other,
+    let call = request.encode();
+    let result = admin_call(address, &cluster.name, secret(cluster), tls, call).await;
+    result.map_err(|error| {
+        let mut failure = failure(error);
+        // Before the node has accepted the call, "unavailable" means that it cannot be reached.
+        if failure.kind == Cause::Unavailable {
+            failure.kind = Cause::Unreachable;
+        }
+        failure
     })
 }
 
-/// Why a call that the node has accepted has failed.
+/// Converts the transport's error of a call into the failure that the operator's tool reports.
 pub fn failure(error: AdminError) -> Failure {
     // A call can reach a process that is about to restart. Commands that wait for the restart
     // repeat it.
-    Failure::new(
-        if error.is_broken {
-            Cause::Unreachable
-        } else {
-            Cause::from_code(error.status)
-        },
-        error.text,
-    )
+    let cause = if error.is_broken {
+        Cause::Unreachable
+    } else {
+        Cause::from_code(error.status)
+    };
+    Failure::new(cause, error.text)
 }

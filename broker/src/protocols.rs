@@ -10,7 +10,8 @@ use warren_session::session::Offer;
 
 use crate::process::test_switch;
 
-/// Of those that share a port, the first one answers a header that none knows.
+/// All protocols of this build. Among those that share a port, the first one answers a client whose
+/// protocol header none of them knows.
 pub(crate) static ALL: &[Descriptor] = &[
     Descriptor::of(warren_amqp091::OFFER),
     Descriptor::of(warren_amqp10::OFFER),
@@ -22,8 +23,8 @@ pub(crate) static ALL: &[Descriptor] = &[
     warren_stream::DESCRIPTOR,
 ];
 
-/// The protocols of AMQP's ports.
-pub(crate) static SHARING: LazyLock<Vec<Offer>> = LazyLock::new(|| {
+/// The protocols that have no ports of their own, and share those of AMQP.
+pub(crate) static ON_AMQP_PORTS: LazyLock<Vec<Offer>> = LazyLock::new(|| {
     ALL.iter()
         .filter(|protocol| protocol.ports.is_none())
         .map(|protocol| protocol.offer)
@@ -33,31 +34,40 @@ pub(crate) static SHARING: LazyLock<Vec<Offer>> = LazyLock::new(|| {
 /// Makes the protocols' options, commands, routes and metrics known. The program must do this
 /// first.
 pub fn register() {
-    let ports = ALL.iter().filter_map(|protocol| protocol.ports.as_ref());
-    warren_config::protocols::register(ports.map(|ports| ports.section.1()).collect());
-    warren_ctl::commands::register(ALL.iter().map(|protocol| protocol.commands).collect());
-    warren_management::protocols::register(
-        ALL.iter().filter_map(|protocol| protocol.http).collect(),
-    );
+    let mut config_sections = Vec::new();
+    for protocol in ALL {
+        if let Some(ports) = &protocol.ports {
+            let (_name, make_section) = ports.section;
+            config_sections.push(make_section());
+        }
+    }
+    warren_config::protocols::register(config_sections);
+
+    let commands = ALL.iter().map(|protocol| protocol.commands);
+    warren_ctl::commands::register(commands.collect());
+
+    let http_extensions = ALL.iter().filter_map(|protocol| protocol.http);
+    warren_management::protocols::register(http_extensions.collect());
 }
 
+/// The kinds of state machines that the protocols add, such as the MQTT store. Tests can switch
+/// them off, to imitate a build without those protocols.
 pub(crate) fn kinds() -> Kinds {
-    let machines = ALL.iter().flat_map(|protocol| protocol.machines).copied();
-    Kinds(
-        machines
-            .filter(|_| test_switch("WARREN_TEST_NO_MACHINES").is_none())
-            .collect(),
-    )
+    let mut machines = Vec::new();
+    if test_switch("WARREN_TEST_NO_MACHINES").is_none() {
+        for protocol in ALL {
+            machines.extend_from_slice(protocol.machines);
+        }
+    }
+    Kinds(machines.into())
 }
 
-/// Fails if the cluster has a store that this build cannot run. The node would count as one of its
-/// replicas, and never vote.
+/// Fails if the cluster has a protocol's store, such as an MQTT store, that this build cannot run.
+/// The node would count as one of its replicas, and never vote.
 pub(crate) fn check_stores(catalog: &Catalog) -> Result<(), warren_config::Error> {
     let kinds = kinds();
-    for store in catalog
-        .all_queues()
-        .filter(|queue| queue.purpose == Purpose::Store)
-    {
+    let queues = catalog.all_queues();
+    for store in queues.filter(|queue| queue.purpose == Purpose::Store) {
         kinds.for_queue(store).map_err(|reason| {
             warren_config::Error::Usage(format!("vhost '{}': {reason}", store.vhost))
         })?;
@@ -65,6 +75,7 @@ pub(crate) fn check_stores(catalog: &Catalog) -> Result<(), warren_config::Error
     Ok(())
 }
 
+/// What the protocols add to the handling of operators' requests.
 pub(crate) fn for_admin() -> Protocols {
     Protocols {
         verbs: ALL.iter().flat_map(|protocol| protocol.verbs).collect(),

@@ -9,7 +9,15 @@ use tokio::signal::unix::{SignalKind, signal};
 use warren_cluster::tls::Credentials;
 
 /// How often the files are checked.
-const PERIOD: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Why the files are checked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trigger {
+    /// An operator has sent SIGHUP, and expects a line in the log even if nothing has changed.
+    Signal,
+    Timer,
+}
 
 /// Returns a future that reloads the credentials when their files change. After this call, SIGHUP
 /// no longer ends the process.
@@ -17,25 +25,38 @@ pub fn watch(credentials: Vec<Credentials>) -> io::Result<impl Future<Output = (
     let mut hangup = signal(SignalKind::hangup())?;
     Ok(async move {
         loop {
-            let asked = tokio::select! {
-                _ = hangup.recv() => true,
-                () = tokio::time::sleep(PERIOD), if !credentials.is_empty() => false,
-            };
-            for one in &credentials {
-                let one = one.clone();
-                // Reload on a separate thread: reading blocks, and a file may be on a slow disk.
-                let looked = tokio::task::spawn_blocking(move || (one.reload(), one)).await;
-                let Ok((outcome, one)) = looked else { continue };
-                let file = one.cert_file().display();
-                match outcome {
-                    Ok(true) => tracing::info!(%file, "a certificate was reloaded"),
-                    Ok(false) if asked => tracing::info!(%file, "a certificate is unchanged"),
-                    Ok(false) => {}
-                    Err(error) => {
-                        tracing::error!(%error, "a changed certificate was rejected; keeping the old one")
-                    }
+            let trigger = tokio::select! {
+                _ = hangup.recv() => Trigger::Signal,
+                () = tokio::time::sleep(CHECK_INTERVAL), if !credentials.is_empty() => {
+                    Trigger::Timer
                 }
+            };
+            for certificate in &credentials {
+                reload(certificate, trigger).await;
             }
         }
     })
+}
+
+/// Reloads one set of credentials if its files have changed, and logs the result.
+async fn reload(credentials: &Credentials, trigger: Trigger) {
+    // Reload on a separate thread: reading blocks, and a file may be on a slow disk.
+    let handle = credentials.clone();
+    let Ok(result) = tokio::task::spawn_blocking(move || handle.reload()).await else {
+        return;
+    };
+
+    let file = credentials.cert_file().display();
+    match result {
+        Ok(has_changed) => {
+            if has_changed {
+                tracing::info!(%file, "a certificate was reloaded");
+            } else if trigger == Trigger::Signal {
+                tracing::info!(%file, "a certificate is unchanged");
+            }
+        }
+        Err(error) => {
+            tracing::error!(%error, "a changed certificate was rejected; keeping the old one");
+        }
+    }
 }

@@ -9,16 +9,18 @@ use warren_admin::log_level::STARTUP_TARGET;
 use warren_config::plugins::BUILT_IN;
 use warren_config::{Config, Note};
 
+/// When [`begin`] was called.
 static STARTED_AT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Logs what has no effect in RabbitMQ's configuration. To be called as soon as there is a log.
+/// Notes the time of the start, and logs which settings of RabbitMQ's configuration have no effect.
+/// Call this as soon as logging is set up.
 pub fn begin(config: &Config) {
     LazyLock::force(&STARTED_AT);
     for note in &config.rabbitmq.found.notes {
         match note {
             Note::Warning(text) => tracing::warn!(target: STARTUP_TARGET, "{text}"),
             Note::Error(text) | Note::Refusal(text) => {
-                tracing::error!(target: STARTUP_TARGET, "{text}")
+                tracing::error!(target: STARTUP_TARGET, "{text}");
             }
         }
     }
@@ -34,8 +36,11 @@ pub(crate) fn complete(config: &Config) {
         for address in &config.tls.listen {
             tracing::info!(target: STARTUP_TARGET, "started TLS (SSL) listener on {address}");
         }
-        tracing::info!(target: STARTUP_TARGET, "Server startup complete; {} plugins started.", BUILT_IN.len());
-        tracing::info!(target: STARTUP_TARGET, "Time to start RabbitMQ: {} ms", STARTED_AT.elapsed().as_millis());
+
+        let count = BUILT_IN.len();
+        tracing::info!(target: STARTUP_TARGET, "Server startup complete; {count} plugins started.");
+        let elapsed_ms = STARTED_AT.elapsed().as_millis();
+        tracing::info!(target: STARTUP_TARGET, "Time to start RabbitMQ: {elapsed_ms} ms");
     }
     notify_systemd("serves clients");
 }

@@ -1,8 +1,6 @@
 //! Answers the operator's tool while the node is stopped (`stop_app`). Nothing else uses the node's
 //! data, so it can be reset here, and the node can join another cluster.
 
-use std::ops::ControlFlow;
-
 use serde_json::json;
 use tokio::sync::mpsc;
 use warren_admin::{environment, send_rows};
@@ -19,10 +17,14 @@ use crate::joining;
 use crate::process::terminated;
 use crate::recovery::OpenReplicas;
 
-/// Whether the stopped stage ends once a call is answered, and the process's next stage if it has
-/// one.
-type Ending = ControlFlow<Option<Stage>>;
+/// What the process does once it has answered a call.
+enum AfterCall {
+    StayStopped,
+    Exit,
+    Restart(Stage),
+}
 
+/// A node whose process runs, but whose replicas and listeners for clients do not.
 pub(crate) struct StoppedNode {
     pub(crate) config: Config,
     pub(crate) tls: Option<Credentials>,
@@ -43,35 +45,39 @@ impl StoppedNode {
     ) -> anyhow::Result<Option<Stage>> {
         let terminated = terminated();
         tokio::pin!(terminated);
-        let next = loop {
+        loop {
             let (call, answer) = tokio::select! {
-                signal = &mut terminated => { signal?; break None }
+                signal = &mut terminated => return signal.map(|()| None),
                 Some(call) = calls_rx.recv() => call,
             };
-            let mut ending = Ending::Continue(());
-            send_rows(self.answer(&call, &mut ending).await, answer).await;
-            if let Ending::Break(next) = ending {
-                break next;
+
+            let mut after_call = AfterCall::StayStopped;
+            let rows = self.answer(&call, &mut after_call).await;
+            send_rows(rows, answer).await;
+            match after_call {
+                AfterCall::StayStopped => {}
+                AfterCall::Exit => return Ok(None),
+                AfterCall::Restart(stage) => return Ok(Some(stage)),
             }
-        };
-        Ok(next)
+        }
     }
 
-    /// Answers for a node that no cluster has admitted yet.
+    /// Answers an operator's call to a node that no cluster has admitted yet.
     pub(crate) async fn answer_while_joining(&self, call: &str, answer: AdminAnswer) {
-        let waits = format!(
+        let waiting_text = format!(
             "{} is waiting to join a cluster: see its log",
             self.config.node.name
         );
         let rows = Request::decode(call).and_then(|request| match request.verb.as_str() {
             "ping" => Ok(Vec::new()),
             "find_node" => self.find_node(request.name("name")),
-            _ => Err(Failure::new(Cause::Unavailable, waits)),
+            _ => Err(Failure::new(Cause::Unavailable, waiting_text)),
         });
         send_rows(rows, answer).await;
     }
 
-    async fn answer(&mut self, call: &str, ending: &mut Ending) -> Rows {
+    /// Carries out an operator's call. Sets `after_call` if the call ends the stopped stage.
+    async fn answer(&mut self, call: &str, after_call: &mut AfterCall) -> Rows {
         let request = Request::decode(call)?;
         let node = &self.config.node;
         let row = |row: serde_json::Value| Ok(vec![row.to_string()]);
@@ -89,36 +95,33 @@ impl StoppedNode {
             }
             "process" => row(json!(ProcessRow::own(&node.name))),
             "stop" => {
-                *ending = Ending::Break(None);
+                *after_call = AfterCall::Exit;
                 row(json!(ProcessRow::own(&node.name)))
             }
             "environment" => row(environment::of(&self.config)),
-            "start_app" => self.order("the node is about to start", Stage::Serves, ending),
-            "reset" => request
-                .check()
-                .and_then(|()| self.reset(request.is_set("force"), ending)),
-            "join_cluster" => self
-                .join(request.name("address"))
-                .await
-                .map(|()| Vec::new())
-                .map_err(failure),
+            "start_app" => self.restart_in(Stage::Serves, "the node is about to start", after_call),
+            "reset" => {
+                request.check()?;
+                self.reset(request.is_set("force"), after_call)
+            }
+            "join_cluster" => {
+                self.join(request.name("address")).await.map_err(failure)?;
+                Ok(Vec::new())
+            }
             _ => Err(Failure::not_running()),
         }
     }
 
     /// Leaves the cluster and deletes the node's data. With `force`, the cluster is not told.
-    fn reset(&mut self, force: bool, ending: &mut Ending) -> Rows {
-        if !force
-            && !others(&self.config, self.open_replicas)
-                .map_err(failure)?
-                .is_empty()
-        {
-            return self.order(
-                "the node is about to leave its cluster",
-                Stage::Leaves,
-                ending,
-            );
+    fn reset(&mut self, force: bool, after_call: &mut AfterCall) -> Rows {
+        if !force {
+            let others = self.other_members().map_err(failure)?;
+            if !others.is_empty() {
+                let text = "the node is about to leave its cluster";
+                return self.restart_in(Stage::Leaves, text, after_call);
+            }
         }
+
         reset::empty(&self.config.node.data_dir).map_err(failure)?;
         tracing::warn!(
             force,
@@ -129,42 +132,33 @@ impl StoppedNode {
 
     /// Resolves a node's name to its address, for the command-line tool.
     fn find_node(&self, wanted: &str) -> Rows {
-        let own = &self.config.node.name;
-        let others = others(&self.config, self.open_replicas).unwrap_or_default();
-        let unknown = || {
-            Failure::new(
-                Cause::Unavailable,
-                format!("{wanted} is not a node that {own} knows"),
-            )
+        let own_name = &self.config.node.name;
+        let others = self.other_members().unwrap_or_default();
+        let Some(member) = naming::find_member(wanted, own_name, &others) else {
+            let text = format!("{wanted} is not a node that {own_name} knows");
+            return Err(Failure::new(Cause::Unavailable, text));
         };
-        Ok(vec![
-            json!(naming::find_member(wanted, own, &others).ok_or_else(unknown)?).to_string(),
-        ])
+        Ok(vec![json!(member).to_string()])
     }
 
-    /// Restarts the process in `stage` and tells the tool to retry. If the previous attempt failed,
-    /// the retry gets the reason instead.
-    fn order(&mut self, text: &str, stage: Stage, ending: &mut Ending) -> Rows {
+    /// Has the process restart in `stage`, and answers with the temporary failure `text`, so that
+    /// the tool retries. If the previous attempt failed, the retry gets the reason instead.
+    fn restart_in(&mut self, stage: Stage, text: &str, after_call: &mut AfterCall) -> Rows {
         if let Some(reason) = self.failed.take() {
             return Err(Failure::refused(reason));
         }
-        *ending = Ending::Break(Some(stage));
+        *after_call = AfterCall::Restart(stage);
         Err(Failure::new(Cause::Temporary, text))
     }
 
     /// Joins the cluster of the node at `address`. As in RabbitMQ, this deletes this node's data,
     /// but only after the cluster has accepted this node.
     async fn join(&self, address: &str) -> anyhow::Result<()> {
-        let data_dir = &self.config.node.data_dir;
-        let own = &self.config.cluster;
-        let port = own.listen.port();
-        let names = ["127.0.0.1", "localhost", "[::1]"].map(|host| format!("{host}:{port}"));
-        if names.iter().any(|name| name == address)
-            || own.advertised_address(&self.config.node.name).to_string() == address
-        {
+        if self.is_own_address(address) {
             anyhow::bail!("cannot cluster node with itself: {}", self.config.node.name);
         }
-        let others = others(&self.config, self.open_replicas)?;
+
+        let others = self.other_members()?;
         if others.iter().any(|other| other.address == address) {
             return Ok(());
         }
@@ -175,39 +169,57 @@ impl StoppedNode {
                 names.join(", ")
             );
         }
+
         // The id of the new data directory. It tells the cluster that this node starts with empty
         // data.
+        let data_dir = &self.config.node.data_dir;
         let data_dir_id = next_incarnation(&data_dir.join(INCARNATION))?;
-        let request = Request::join(
-            &self.config,
-            data_dir_id,
-            crate::cluster_port::versions().supported(),
-        )?;
-        let answer = joining::send_join_request(&self.config, address, self.tls.clone(), &request).await;
-        let answer = answer.map_err(|error| anyhow::anyhow!("{}", error.text))?;
+        let version = crate::cluster_port::versions().supported();
+        let request = Request::join(&self.config, data_dir_id, version)?;
+        let answer = joining::send_join_request(&self.config, address, self.tls.clone(), &request)
+            .await
+            .map_err(|error| anyhow::anyhow!("{}", error.text))?;
+
         reset::empty(data_dir)?;
-        joining::store_answer(data_dir, data_dir_id, answer).map(drop)
+        joining::store_answer(data_dir, data_dir_id, answer)?;
+        Ok(())
+    }
+
+    /// Whether `address` is this node's cluster port, by its advertised or a loopback address.
+    fn is_own_address(&self, address: &str) -> bool {
+        let cluster = &self.config.cluster;
+        let port = cluster.listen.port();
+        let is_loopback = ["127.0.0.1", "localhost", "[::1]"]
+            .iter()
+            .any(|host| format!("{host}:{port}") == address);
+        is_loopback
+            || cluster
+                .advertised_address(&self.config.node.name)
+                .to_string()
+                == address
+    }
+
+    /// The other members of this node's cluster: those in its stored metadata, or else those in the
+    /// answer to its join request.
+    fn other_members(&self) -> anyhow::Result<Vec<MemberRow>> {
+        let mut members = match joining::read(&self.config.node.data_dir)? {
+            Some(joined) => joined.answer.members,
+            None => Vec::new(),
+        };
+        if let Some(replicas) = (self.open_replicas)(&self.config)? {
+            let mut machine = MetadataMachine::new();
+            let replay = replicas.replay(GROUP, &mut machine)?;
+            if replay.is_replayed() && !machine.catalog().cluster_id().is_empty() {
+                members = MemberRow::all(machine.catalog());
+            }
+        }
+
+        members.retain(|member| member.name != self.config.node.name);
+        Ok(members)
     }
 }
 
+/// Converts an error, with all its causes, into the answer to an operator's call.
 fn failure(error: anyhow::Error) -> Failure {
     Failure::new(Cause::Failed, format!("{error:#}"))
-}
-
-/// The other members of this node's cluster, according to its data directory.
-fn others(config: &Config, open_replicas: OpenReplicas) -> anyhow::Result<Vec<MemberRow>> {
-    let data_dir = &config.node.data_dir;
-    let mut members = joining::read(data_dir)?
-        .map(|joined| joined.answer.members)
-        .unwrap_or_default();
-    if let Some(replicas) = open_replicas(config)? {
-        let mut machine = MetadataMachine::new();
-        if replicas.replay(GROUP, &mut machine)?.is_replayed()
-            && !machine.catalog().cluster_id().is_empty()
-        {
-            members = MemberRow::all(machine.catalog());
-        }
-    }
-    members.retain(|member| member.name != config.node.name);
-    Ok(members)
 }

@@ -11,18 +11,20 @@ use warren_directory::clock::{self, Memory};
 use warren_host::data_dir::{self, CLOCK};
 use warren_proto::group::Correction;
 
-/// How often the node looks for news. It also does when it stops in order.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// How often the node checks whether the file must be rewritten. It also checks at a clean stop.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The content of the file. All times are in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 struct Stored {
+    /// When the cluster's time was last corrected.
     corrected_at_ms: u64,
+    /// The size of that correction.
     corrected_by_ms: u64,
-    /// When the wall clock was set forward, by the wall clock, and how far. Both are 0 if it was
-    /// not.
+    /// When this node's wall clock was set forward, by the wall clock; 0 if it was not.
     set_at_ms: u64,
+    /// How far the wall clock was set forward; 0 if it was not.
     set_by_ms: u64,
 }
 
@@ -35,8 +37,8 @@ pub(super) struct ClockFile {
 }
 
 impl ClockFile {
-    /// Reads the file. If that fails, the node starts all the same, because its peers know what it
-    /// has missed.
+    /// Reads the file, and returns it with what the node remembers about its clock. If reading
+    /// fails, the node starts all the same, because its peers know the corrections.
     pub(super) fn open(data_dir: &Path) -> (Self, Memory) {
         let path = data_dir.join(CLOCK);
         let stored: Stored = match data_dir::stored_json(&path, "corrections of the time") {
@@ -64,31 +66,33 @@ impl ClockFile {
                 by_ms: stored.set_by_ms,
             });
         }
-        (
-            Self {
-                path,
-                stored: Arc::new(Mutex::new(stored)),
-            },
-            memory,
-        )
+
+        let file = Self {
+            path,
+            stored: Arc::new(Mutex::new(stored)),
+        };
+        (file, memory)
     }
 
     /// Keeps the file up to date. Never returns.
-    pub(super) async fn keep(self) {
+    pub(super) async fn update_periodically(self) {
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(UPDATE_INTERVAL).await;
             self.update().await;
         }
     }
 
-    /// Writes the file, if there is news.
+    /// Rewrites the file if its content is out of date.
     pub(super) async fn update(&self) {
         let mut stored = self.stored.lock().await;
-        let Some(news) = news(*stored) else { return };
+        let Some(content) = changed_content(*stored) else {
+            return;
+        };
+
         let path = self.path.clone();
-        let written = tokio::task::spawn_blocking(move || data_dir::store_json(&path, &news)).await;
-        match written {
-            Ok(Ok(())) => *stored = news,
+        let write = tokio::task::spawn_blocking(move || data_dir::store_json(&path, &content));
+        match write.await {
+            Ok(Ok(())) => *stored = content,
             Ok(Err(error)) => tracing::warn!(
                 error = format!("{error:#}"),
                 "a correction of the time is not stored"
@@ -99,8 +103,8 @@ impl ClockFile {
     }
 }
 
-/// What the file should hold, if that is not `stored`.
-fn news(stored: Stored) -> Option<Stored> {
+/// Returns what the file should hold now, or `None` if it should keep the content `stored`.
+fn changed_content(stored: Stored) -> Option<Stored> {
     // A note that the wall clock was set stays until a majority has this node's time, and the note
     // has had its effect.
     let ClockOffset::Agreed(offset_ms) = clock::OFFSET.get() else {

@@ -1,9 +1,8 @@
-//! A node whose peer links, log writer and replicas run.
+//! Builds a running node from its open data directory: starts the peer links, the log writer, the
+//! threads and the replicas, and connects them. Also turns the configuration into their options.
 
 use std::sync::Arc;
 use std::time::Duration;
-use warren_machines::metadata::arguments::LeaderLocator;
-use warren_replicas::queue::Affinity;
 
 use actix::prelude::*;
 use tokio::sync::watch;
@@ -11,7 +10,7 @@ use warren_admin::definitions::DefaultAccount;
 use warren_admin::{Admin, Parts, actions};
 use warren_cluster::group::shell::Io;
 use warren_cluster::group::staging::SnapshotStager;
-use warren_cluster::group::{CachesSize, Event, Options};
+use warren_cluster::group::{CachesSize, DiskSpace, Event, Options};
 use warren_cluster::inline::{self, Thread};
 use warren_cluster::log::reader::Reader;
 use warren_cluster::log::writer::Writer;
@@ -26,11 +25,13 @@ use warren_directory::metadata::MetadataClient;
 use warren_directory::stage::Stage;
 use warren_directory::{clock, events, fatal, statistics};
 use warren_machines::auth::PasswordHash;
+use warren_machines::metadata::arguments::LeaderLocator;
 use warren_machines::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
 use warren_model::name::node_id;
 use warren_proto::node::{ClockQuery, node_message::Kind};
 use warren_replicas::disk_watch::DiskWatch;
 use warren_replicas::node::{NodeInbox, Reports, broadcasts};
+use warren_replicas::queue::Affinity;
 use warren_replicas::queue::environment::Dormancy;
 use warren_replicas::queue::transient::Pool;
 use warren_replicas::replicas::actor::{Environment, ReplicasActor};
@@ -52,10 +53,11 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(300);
 const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the statistics take a sample. Rates are computed from one sample to the next.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// A write that runs for so many milliseconds is logged before it ends, also if no other disk is
-/// better.
+/// A write to the log that has run for this many milliseconds causes a warning, even if the other
+/// nodes' disks are as slow.
 const STUCK_WRITE_MS: u64 = 5_000;
-/// Room for the events of 100,000 clients that connect at once.
+/// The limit for events that wait to be published. It has room for those of 100,000 clients that
+/// connect at once.
 const EVENT_BACKLOG_BYTES_MAX: usize = 256 << 20;
 /// Extra delay before a lone node bootstraps a cluster, so that a retrying peer finds it first.
 const FOUNDS_ALONE_SLACK: Duration = Duration::from_millis(500);
@@ -66,10 +68,11 @@ pub(super) struct Node {
     peer_links: transport::Handle,
     writer: Arc<Writer>,
     clock_file: ClockFile,
-    /// The worker threads, held for the node's lifetime.
+    /// The threads of the workers, the sweep and the disk's watch, held for the node's lifetime.
     _threads: Vec<Arbiter>,
     /// Becomes true once this incarnation is marked as alive in the metadata.
     ready: watch::Receiver<bool>,
+    /// The worker threads, on which queues and connections run.
     pub(super) threads: Vec<ArbiterHandle>,
     pub(super) directory: Arc<Directory>,
     pub(super) metadata: MetadataClient,
@@ -80,7 +83,8 @@ pub(super) struct Node {
     pub(super) founders: Vec<NodeId>,
     /// Whether an operator has drained the node, so that it must not serve clients.
     pub(super) drains: watch::Receiver<bool>,
-    /// Why the node must let its clients go, if it must.
+    /// Why the node is cut off from its cluster and must disconnect its clients; `None` if it is
+    /// not.
     pub(super) cut_off: watch::Receiver<Option<CutOff>>,
 }
 
@@ -99,7 +103,8 @@ struct InitialPeers {
     /// later.
     founders: Vec<NodeId>,
     peers: Vec<Peer>,
-    /// The placement epoch that added this node to the metadata group: see [`Environment`].
+    /// The placement epoch that added this node to the metadata group; `u64::MAX` for a founder,
+    /// and for a node whose data directory is not the one that joined.
     placement_epoch: u64,
     /// The epoch of the cluster's latest forced recovery when this node joined; 0 if there was
     /// none.
@@ -107,24 +112,23 @@ struct InitialPeers {
 }
 
 impl InitialPeers {
-    fn of(config: &Config, data: &Data) -> Self {
-        let name = &config.node.name;
-        let others = config
-            .cluster
-            .seeds
-            .iter()
-            .filter(|member| member.name != *name);
-        let peer = |name: &str, address| Peer {
-            node: node_id(name),
-            name: name.to_owned(),
-            address,
-        };
-        let mut peers: Vec<Peer> = others
-            .map(|member| peer(&member.name, member.address.to_string()))
-            .collect();
+    /// Collects the peers from the configured seeds and from the answer to the join request.
+    fn new(config: &Config, data: &Data) -> Self {
+        let own_name = &config.node.name;
+        let mut peers = Vec::new();
+        for seed in &config.cluster.seeds {
+            if seed.name != *own_name {
+                peers.push(Peer {
+                    node: node_id(&seed.name),
+                    name: seed.name.clone(),
+                    address: seed.address.to_string(),
+                });
+            }
+        }
+
         let Some(joined) = &data.joined else {
             let mut founders: Vec<NodeId> = peers.iter().map(|peer| peer.node).collect();
-            founders.push(node_id(name));
+            founders.push(node_id(own_name));
             founders.sort_unstable();
             return Self {
                 founders,
@@ -133,19 +137,59 @@ impl InitialPeers {
                 recovery_epoch: 0,
             };
         };
+
         // A node that joined later gets the membership from the metadata. The join reply only adds
         // peers to connect to.
-        let is_unknown = |peer: &Peer| !peers.iter().any(|known| known.node == peer.node);
-        let told: Vec<Peer> = joined.peers(name).into_iter().filter(is_unknown).collect();
-        peers.extend(told);
+        let mut more_peers = joined.peers(own_name);
+        more_peers.retain(|peer| !peers.iter().any(|seed| seed.node == peer.node));
+        peers.extend(more_peers);
+
+        let placement_epoch = if joined.data_dir_id == data.data_dir_id {
+            joined.answer.placement_epoch
+        } else {
+            u64::MAX
+        };
         Self {
             founders: Vec::new(),
             peers,
-            placement_epoch: match joined.data_dir_id == data.data_dir_id {
-                true => joined.answer.placement_epoch,
-                false => u64::MAX,
-            },
+            placement_epoch,
             recovery_epoch: joined.answer.recovery_epoch,
+        }
+    }
+
+    /// The peers to which the node connects at its start. After a forced recovery these are only
+    /// the survivors: the metadata may not have forgotten the lost nodes yet.
+    fn to_connect(&self, data: &Data) -> Vec<Peer> {
+        let mut peers = self.peers.clone();
+        if let Some(recovery) = &data.recovery {
+            peers.retain(|peer| recovery.survivors.contains(&peer.node));
+        }
+        peers
+    }
+}
+
+/// The threads on which a node's actors run.
+struct ActorThreads {
+    /// All threads: first the workers, then that of the sweep.
+    arbiters: Vec<Arbiter>,
+    /// The threads for queues and connections.
+    workers: Vec<ArbiterHandle>,
+    /// The thread for the work on dormant replicas.
+    sweep: ArbiterHandle,
+}
+
+impl ActorThreads {
+    fn start(worker_count: usize) -> Self {
+        let arbiters: Vec<Arbiter> = (0..=worker_count).map(|_| Arbiter::new()).collect();
+        let mut workers: Vec<ArbiterHandle> = arbiters.iter().map(Arbiter::handle).collect();
+        let sweep = workers.remove(worker_count);
+        for worker in &workers {
+            worker.spawn(inline::serve(Thread::Worker));
+        }
+        Self {
+            arbiters,
+            workers,
+            sweep,
         }
     }
 }
@@ -164,88 +208,49 @@ impl Node {
             node,
             incarnation: data.incarnation,
         };
-        let own = config.cluster.advertised_address(&name);
-        let others = InitialPeers::of(config, &data);
-        let versions = crate::cluster_port::versions();
-        let membership = transport::Membership::default();
-        let identity = transport::Identity {
-            address: if own.is_unspecified() {
-                String::new()
-            } else {
-                own.to_string()
-            },
-            membership: membership.clone(),
-            versions: versions.clone(),
-            ..crate::cluster_port::identity(config, data.incarnation, data.data_dir_id)
+
+        // Bind the cluster port. It is opened at the end, when all receivers of its messages run.
+        let initial_peers = InitialPeers::new(config, &data);
+        let identity = transport_identity(config, &data);
+        let versions = identity.versions.clone();
+        let membership = identity.membership.clone();
+        let options = transport_options(config, certificates);
+        let founds_alone_after = if config.rabbitmq.found.has_new_cookie {
+            Duration::ZERO
+        } else {
+            Duration::from_millis(options.reconnects_within_ms()) + FOUNDS_ALONE_SLACK
         };
-        let options = transport::Options {
-            unreachable_after_ms: config.cluster.silence_ms,
-            tls: certificates.cluster.clone(),
-            queue_bytes_max: peer_link_queue_bytes(config),
-            shared_parts: broadcasts,
-            ..transport::Options::default()
-        };
-        let founds_alone_after = match config.rabbitmq.found.has_new_cookie {
-            true => Duration::ZERO,
-            false => Duration::from_millis(options.reconnects_within_ms()) + FOUNDS_ALONE_SLACK,
-        };
-        // After a forced recovery, connect only to survivors: the metadata may not have forgotten
-        // the lost nodes yet.
-        let mut first_peers = others.peers.clone();
-        if let Some(recovery) = &data.recovery {
-            first_peers.retain(|peer| recovery.survivors.contains(&peer.node));
-        }
-        let peer_links = GrpcTransport::bind(
-            identity,
-            config.cluster.listen.resolve()?,
-            first_peers,
-            options,
-        )?;
+        let listen_address = config.cluster.listen.resolve()?;
+        let first_peers = initial_peers.to_connect(&data);
+        let peer_links = GrpcTransport::bind(identity, listen_address, first_peers, options)?;
         let transport = peer_links.transport();
 
         let view = View::with_clock(warren_directory::clock::own_ms);
         let (clock_file, clock_memory) = ClockFile::open(&config.node.data_dir);
-        actix::spawn(clock_file.clone().keep());
+        actix::spawn(clock_file.clone().update_periodically());
         let directory = Arc::new(
             Directory::new(node_incarnation, view.clone(), transport.clone())
                 .with_clock(clock::OFFSET.clone(), clock_memory)
-                .with_previews(previews(config))
+                .with_previews(preview_budget(config))
                 .with_events(event_settings(config)),
         );
+
+        // Start the threads: those that write and read the log, and those of the actors.
         let writer = Arc::new(Writer::start(data.store.clone(), |error| {
             fatal::stop(&error)
         })?);
-        let workers = match config.runtime.workers {
-            0 => std::thread::available_parallelism().map_or(1, usize::from),
-            workers => workers,
-        };
+        let worker_count = worker_count(config);
         let events = Arc::new(Reports::new(directory.clone()));
         // Twice the workers, so that the disk has work while half of the threads wait for a
         // processor.
-        let reader = Arc::new(Reader::start(
-            data.store.clone(),
-            2 * workers,
-            events.clone(),
-        )?);
-        let mut threads: Vec<Arbiter> = (0..=workers).map(|_| Arbiter::new()).collect();
-        let mut handles: Vec<ArbiterHandle> = threads.iter().map(Arbiter::handle).collect();
-        let sweep_arbiter = handles.remove(workers);
-        handles
-            .iter()
-            .for_each(|worker| _ = worker.spawn(inline::serve(Thread::Worker)));
-        let bounds = Bounds {
-            memory: config.limits.memory_high_watermark,
-            disk_free: config.limits.disk_free_limit,
-            data_dir: config.node.data_dir.clone(),
-        };
-        let alarms = Arc::new(Alarms::new(node, bounds));
+        let reader_count = 2 * worker_count;
+        let reader = Reader::start(data.store.clone(), reader_count, events.clone())?;
+        let mut threads = ActorThreads::start(worker_count);
+
         let disk_space = data.disk_space.clone();
-        let groups = directory.clone();
-        // The mailbox bound can be ignored: a group is not asked again before it has handled the
-        // request.
-        let give_way =
-            move |group| groups.deliver_always(group, Inbound::Group(Event::RemoveSpareEntries));
-        actix::spawn(share_disk(alarms.clone(), disk_space.clone(), give_way));
+        let alarms = start_alarms(config, node, &directory, &disk_space);
+
+        // Start the actor that owns this node's replicas, beginning with that of the metadata.
         let (cut_off_tx, cut_off) = watch::channel(None);
         let (ready_tx, ready) = watch::channel(false);
         let (drains_tx, drains) = watch::channel(false);
@@ -256,42 +261,28 @@ impl Node {
             versions,
             clock_offset: clock::OFFSET.clone(),
             store: data.store.clone(),
-            reader,
+            reader: Arc::new(reader),
             writer: writer.clone(),
             transport: transport.clone(),
             events,
         };
+        let seeds = &config.cluster.seeds;
         let (replicas, metadata, sweep) = ReplicasActor::start_here(Environment {
             view: view.clone(),
             directory: directory.clone(),
             io: io.clone(),
-            members: others.founders.clone(),
-            peers: others.peers,
-            seeds: config
-                .cluster
-                .seeds
-                .iter()
-                .map(|seed| node_id(&seed.name))
-                .collect(),
-            placement_epoch: others.placement_epoch,
-            recovery_epoch: others.recovery_epoch,
+            members: initial_peers.founders.clone(),
+            peers: initial_peers.peers,
+            seeds: seeds.iter().map(|seed| node_id(&seed.name)).collect(),
+            placement_epoch: initial_peers.placement_epoch,
+            recovery_epoch: initial_peers.recovery_epoch,
             founds_alone_after,
             was_member: data.was_member,
             membership,
             recovery: data.recovery,
-            arbiters: handles.clone(),
-            bootstrap: bootstrap(config),
-            announce: Announcement {
-                process: node_incarnation,
-                name: name.clone(),
-                address: own.to_string(),
-                zone: config.node.zone.clone(),
-                advertised: config
-                    .listeners()
-                    .iter()
-                    .filter_map(Listener::advertisement)
-                    .collect(),
-            },
+            arbiters: threads.workers.clone(),
+            bootstrap: initial_metadata(config),
+            announce: announcement(config, node_incarnation),
             reconciler: config.cluster.reconciler(),
             alarms: alarms.clone(),
             skipped_entries: config.cluster.skip_metadata_entries.clone(),
@@ -304,7 +295,7 @@ impl Node {
                 ..Dormancy::default()
             },
             affinity: affinity(config),
-            sweep_arbiter,
+            sweep_arbiter: threads.sweep,
             transient_pool: transient_pool(config),
             kinds: crate::protocols::kinds(),
             ready: ready_tx,
@@ -312,6 +303,7 @@ impl Node {
             cut_off: cut_off_tx,
         });
 
+        // Start the periodic tasks.
         statistics::start_sampling(
             directory.statistics().clone(),
             alarms.clone(),
@@ -326,7 +318,9 @@ impl Node {
         ));
         let disk_thread = Arbiter::new();
         disk_thread.spawn(watch_disk(disk_watch.clone(), writer.clone()));
-        threads.push(disk_thread);
+        threads.arbiters.push(disk_thread);
+
+        // Start what serves operators and maintains the store.
         let counts = Arc::new(ConnectionCounts::default());
         let parts = Parts {
             protocols: crate::protocols::for_admin(),
@@ -352,6 +346,7 @@ impl Node {
         };
         actix::spawn(maintenance.run(ready.clone()));
 
+        // Open the cluster port to peers and operators.
         let inbox = NodeInbox {
             directory: directory.clone(),
             metadata: Arc::new(replicas.recipient::<PeerEvent>()),
@@ -362,20 +357,25 @@ impl Node {
             disk_watch,
         };
         let peer_links = peer_links.open(Arc::new(inbox), Arc::new(admin.clone()));
-        tracing::info!(node = name, incarnation = data.incarnation, cluster = %config.cluster.listen, "waiting to join the cluster");
+        tracing::info!(
+            node = name,
+            incarnation = data.incarnation,
+            cluster = %config.cluster.listen,
+            "waiting to join the cluster"
+        );
+
         Ok(Self {
             peer_links,
             writer,
-            _threads: threads,
+            _threads: threads.arbiters,
             ready,
-
-            threads: handles,
+            threads: threads.workers,
             directory,
             metadata,
             alarms,
             counts,
             admin,
-            founders: others.founders,
+            founders: initial_peers.founders,
             drains,
             cut_off,
             clock_file,
@@ -435,7 +435,9 @@ impl Node {
         }
 
         let has_configured_vhost = !config.events.vhost.is_empty();
-        self.admin.declare_event_exchange(has_configured_vhost).await;
+        self.admin
+            .declare_event_exchange(has_configured_vhost)
+            .await;
         if config.events.enabled
             && self.metadata.view().catalog().version() < warren_proto::version::EVENTS
         {
@@ -502,8 +504,81 @@ impl Node {
     }
 }
 
-/// Gives the disk's watch its ticks, and warns of a write that does not end. The writer itself
-/// could only do so afterwards.
+/// How this node presents itself to its peers. It advertises its address, unless that is a
+/// wildcard.
+fn transport_identity(config: &Config, data: &Data) -> transport::Identity {
+    let mut identity = crate::cluster_port::identity(config, data.incarnation, data.data_dir_id);
+    let address = config.cluster.advertised_address(&config.node.name);
+    if !address.is_unspecified() {
+        identity.address = address.to_string();
+    }
+    identity
+}
+
+fn transport_options(config: &Config, certificates: &Certificates) -> transport::Options {
+    transport::Options {
+        unreachable_after_ms: config.cluster.silence_ms,
+        tls: certificates.cluster.clone(),
+        queue_bytes_max: peer_link_queue_bytes(config),
+        shared_parts: broadcasts,
+        ..transport::Options::default()
+    }
+}
+
+/// The number of worker threads. The configured value 0 means one for each processor.
+fn worker_count(config: &Config) -> usize {
+    match config.runtime.workers {
+        0 => std::thread::available_parallelism().map_or(1, usize::from),
+        workers => workers,
+    }
+}
+
+/// Creates the node's memory and disk alarms, and starts the task that asks groups to remove their
+/// spare entries when disk space is short.
+fn start_alarms(
+    config: &Config,
+    node: NodeId,
+    directory: &Arc<Directory>,
+    disk_space: &Arc<DiskSpace>,
+) -> Arc<Alarms> {
+    let bounds = Bounds {
+        memory: config.limits.memory_high_watermark,
+        disk_free: config.limits.disk_free_limit,
+        data_dir: config.node.data_dir.clone(),
+    };
+    let alarms = Arc::new(Alarms::new(node, bounds));
+
+    let directory = directory.clone();
+    // The mailbox bound can be ignored: a group is not asked again before it has handled the
+    // request.
+    let remove_spare_entries =
+        move |group| directory.deliver_always(group, Inbound::Group(Event::RemoveSpareEntries));
+    actix::spawn(share_disk(
+        alarms.clone(),
+        disk_space.clone(),
+        remove_spare_entries,
+    ));
+    alarms
+}
+
+/// What this process tells the metadata about itself when it starts.
+fn announcement(config: &Config, process: NodeIncarnation) -> Announcement {
+    let name = &config.node.name;
+    let listeners = config.listeners();
+    Announcement {
+        process,
+        name: name.clone(),
+        address: config.cluster.advertised_address(name).to_string(),
+        zone: config.node.zone.clone(),
+        advertised: listeners
+            .iter()
+            .filter_map(Listener::advertisement)
+            .collect(),
+    }
+}
+
+/// Periodically passes the log writer's timings to the [`DiskWatch`], and warns of a write that
+/// does not end. The writer itself could only warn after the write.
 async fn watch_disk(watch: Arc<DiskWatch>, writer: Arc<Writer>) {
     let mut was_stuck = false;
     loop {
@@ -536,47 +611,51 @@ async fn query_clocks(directory: Arc<Directory>, transport: Arc<dyn Transport>) 
     }
 }
 
-/// The initial metadata. If definitions will be imported, the default user cannot log in, and the
-/// import replaces it.
-fn bootstrap(config: &Config) -> Bootstrap {
-    let is_open = config.definitions.path.is_none();
-    let password = config.users.default_pass.reveal();
-    let has_password = is_open && config.users.password_rules.check(password).is_ok();
-    let hash = || {
-        PasswordHash::new(
-            config.users.password_hashing,
-            rand::random(),
-            password.as_bytes(),
-        )
+/// The metadata with which a new cluster begins. If definitions will be imported, the default user
+/// cannot log in, and the import replaces it.
+fn initial_metadata(config: &Config) -> Bootstrap {
+    let users = &config.users;
+    let imports_definitions = config.definitions.path.is_some();
+    let mut defaults = warren_admin::Rules::of(config).defaults(&users.default_vhost);
+    let mut default_user = AddUser {
+        name: users.default_user.as_str().into(),
+        password: None,
+        tags: Vec::new(),
     };
-    let mut defaults = warren_admin::Rules::of(config).defaults(&config.users.default_vhost);
-    if !is_open {
-        // The import adds them, unless it deletes the vhost.
+
+    if imports_definitions {
+        // The import adds these users, unless it deletes the vhost.
         defaults.users.clear();
+    } else {
+        default_user.tags = users.default_tags.clone();
+        let password = users.default_pass.reveal();
+        if users.password_rules.check(password).is_ok() {
+            let salt = rand::random();
+            let hash = PasswordHash::new(users.password_hashing, salt, password.as_bytes());
+            default_user.password = Some(hash);
+        }
     }
+
     Bootstrap {
         version: crate::cluster_port::versions().supported(),
         defaults,
         cluster_id: format!("{:032x}", rand::random::<u128>()),
         token_key: format!("{:032x}", rand::random::<u128>()),
-        vhost: config.users.default_vhost.as_str().into(),
-        permissions: Some(config.users.default_permissions()),
-        user: AddUser {
-            name: config.users.default_user.as_str().into(),
-            password: has_password.then(hash),
-            tags: if is_open {
-                config.users.default_tags.clone()
-            } else {
-                Vec::new()
-            },
-        },
+        vhost: users.default_vhost.as_str().into(),
+        permissions: Some(users.default_permissions()),
+        user: default_user,
     }
 }
 
-/// Leaders follow their clients, unless the operator wants them spread evenly or not moved at all.
+/// The settings with which queue leaders move to their clients' node; `None` if the operator wants
+/// leaders spread evenly or not moved at all.
 fn affinity(config: &Config) -> Option<Affinity> {
-    let is_local = config.cluster.queue_leader_locator == LeaderLocator::ClientLocal;
-    (is_local && config.cluster.reconciler().is_enabled).then(Affinity::default)
+    let is_client_local = config.cluster.queue_leader_locator == LeaderLocator::ClientLocal;
+    if is_client_local && config.cluster.reconciler().is_enabled {
+        Some(Affinity::default())
+    } else {
+        None
+    }
 }
 
 /// The size limit for each peer link's send queue: a tenth of the memory watermark, but no more
@@ -587,15 +666,15 @@ fn peer_link_queue_bytes(config: &Config) -> usize {
     tenth.clamp(default / 2, default)
 }
 
-/// The budget for previews: a quarter of the memory watermark, which a node at its default
-/// watermark can still spare.
-fn previews(config: &Config) -> NodeMemory {
+/// The memory for previews, the leaders' copies of their machines that run ahead of the commit: a
+/// quarter of the memory watermark, which a node at its default watermark can still spare.
+fn preview_budget(config: &Config) -> NodeMemory {
     let quarter = config.limits.node_bytes_max() / 4;
     NodeMemory::of(Budget::Previews, quarter)
 }
 
-/// The events that wait to be published may take 1/32 of the memory watermark, up to
-/// [`EVENT_BACKLOG_BYTES_MAX`].
+/// The settings of the event exchange. Events that wait to be published may take 1/32 of the memory
+/// watermark, up to [`EVENT_BACKLOG_BYTES_MAX`].
 fn event_settings(config: &Config) -> events::Settings {
     let vhost = if config.events.vhost.is_empty() {
         &config.users.default_vhost
@@ -610,8 +689,8 @@ fn event_settings(config: &Config) -> events::Settings {
     }
 }
 
-/// Transient queues keep at most an eighth of the memory watermark in memory, so that they page out
-/// long before an alarm.
+/// Creates the pool that all transient queues share. They keep at most an eighth of the memory
+/// watermark in memory, so that they page out long before an alarm.
 fn transient_pool(config: &Config) -> Pool {
     let eighth = config.limits.node_bytes_max() / 8;
     Pool::new(

@@ -33,11 +33,19 @@ use super::{Certificates, ShutdownSignal};
 use crate::process::test_switch;
 use crate::{protocols, startup};
 
-/// Unless its limit is set, another protocol leaves so many sockets to AMQP, or a quarter of all if
-/// that is less.
-const KEPT_FOR_AMQP: usize = 512;
-/// How long connections may take to end when the node stops or drains.
-const SHUTDOWN: Duration = Duration::from_secs(5);
+/// The number of sockets that other protocols leave to AMQP, unless their connection limit is
+/// configured. They leave a quarter of all sockets if that is less.
+const SOCKETS_KEPT_FOR_AMQP: usize = 512;
+/// Time limit for each step of stopping or draining, such as closing the connections.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What ends a period in which the node serves clients, or is drained.
+enum Transition {
+    /// An operator has drained the serving node, or revived the drained one.
+    DrainChanged,
+    /// The node stops. The process restarts in `next_stage`, or ends if there is none.
+    Stop { next_stage: Option<Stage> },
+}
 
 impl Node {
     /// Serves clients until a signal or an operator stops the node. Returns the [`Stage`] in which
@@ -49,93 +57,103 @@ impl Node {
         actions_rx: actions::Receiver,
         shutdown: &mut ShutdownSignal,
     ) -> anyhow::Result<Option<Stage>> {
-        let service = self.service(config);
-        let services = own_services(config, &service);
-        let Self {
-            admin,
-            alarms,
-            directory,
-            ..
-        } = self;
+        let service = self.amqp_service(config);
+        let services = listener_services(config, &service);
+        let admin = &self.admin;
+        let connections = &service.connections;
         let mut drains = self.drains.clone();
         // Management has its own thread, so that it does not slow down queues and connections.
         let management = Arbiter::new();
         // The HTTP API starts once, after the first listeners, and keeps running while the node is
         // drained.
         let mut actions_rx = Some(actions_rx);
+
         loop {
             listen_for_clients(certificates, &services, admin)?;
             admin.mark_started();
             if let Some(actions_rx) = actions_rx.take() {
-                let listeners = &certificates.listeners;
-                let sessions = InternalSessions::new(&service);
-                warren_management::start(
-                    config,
-                    listeners,
-                    admin,
-                    actions_rx,
-                    sessions,
-                    &management.handle(),
-                )?;
-                admin.bridges().start(
-                    Arc::clone(&service.shared),
-                    config.shovel.predeclared,
-                    config.bridge.tls.clone(),
-                );
-                admin.start_migrations(&management.handle(), Arc::clone(&service.shared));
-                let publisher = admin.clone();
-                let shared = Arc::clone(&service.shared);
-                let protocol = config.events.protocol;
-                management.spawn_fn(move || {
-                    drop(actix::spawn(publisher.publish_events(shared, protocol)))
-                });
+                self.start_management(config, certificates, &service, actions_rx, &management)?;
                 startup::complete(config);
             }
-            let watch = actix::spawn(report_alarms(
-                alarms.clone(),
-                directory.clone(),
-                service.connections.clone(),
+
+            let alarm_reporter = actix::spawn(report_alarms(
+                self.alarms.clone(),
+                self.directory.clone(),
+                connections.clone(),
             ));
-            let isolation = actix::spawn(follow_isolation(self.cut_off.clone(), admin.clone()));
+            let cut_off = self.cut_off.clone();
+            let cut_off_watcher = actix::spawn(suspend_while_cut_off(cut_off, admin.clone()));
             stage::mark_serving();
             reset::mark_joined(&config.node.data_dir);
             tracing::info!(node = config.node.name, "ready");
-            let order = tokio::select! {
-                drained = drains.wait_for(|drains| *drains) => drained.is_err().then_some(None),
-                order = shutdown.wait() => Some(order?),
-            };
-            let is_drained = order.is_none();
+
+            let mut transition = await_transition(&mut drains, true, shutdown).await?;
+            let is_drained = matches!(transition, Transition::DrainChanged);
             tracing::info!(drains = is_drained, "no longer serving clients");
-            isolation.abort();
+            cut_off_watcher.abort();
             admin.listeners().stop_for_clients().await;
-            service.connections.close_all(is_drained, SHUTDOWN).await;
-            let order = match order {
-                Some(next) => Some(next),
-                None => tokio::select! {
-                    revived = drains.wait_for(|drains| !*drains) => revived.is_err().then_some(None),
-                    order = shutdown.wait() => Some(order?),
-                },
-            };
-            watch.abort();
-            if let Some(next) = order {
-                admin.bridges().stop(SHUTDOWN).await;
+            connections.close_all(is_drained, SHUTDOWN_TIMEOUT).await;
+
+            if is_drained {
+                transition = await_transition(&mut drains, false, shutdown).await?;
+            }
+            alarm_reporter.abort();
+
+            if let Transition::Stop { next_stage } = transition {
+                admin.bridges().stop(SHUTDOWN_TIMEOUT).await;
                 if is_drained {
-                    service.connections.close_all(false, SHUTDOWN).await;
+                    connections.close_all(false, SHUTDOWN_TIMEOUT).await;
                 }
-                admin.flush_events(SHUTDOWN).await;
-                admin.await_transient_dead_letters(SHUTDOWN).await;
-                return Ok(next);
+                admin.flush_events(SHUTDOWN_TIMEOUT).await;
+                admin.await_transient_dead_letters(SHUTDOWN_TIMEOUT).await;
+                return Ok(next_stage);
             }
         }
     }
 
-    fn service(&self, config: &Config) -> Service {
+    /// Starts the bridges, and on the thread `management` the HTTP API, the migrations and the
+    /// publisher of events.
+    fn start_management(
+        &self,
+        config: &Config,
+        certificates: &Certificates,
+        service: &Service,
+        actions_rx: actions::Receiver,
+        management: &Arbiter,
+    ) -> anyhow::Result<()> {
+        let admin = &self.admin;
+        warren_management::start(
+            config,
+            &certificates.listeners,
+            admin,
+            actions_rx,
+            InternalSessions::new(service),
+            &management.handle(),
+        )?;
+        admin.bridges().start(
+            Arc::clone(&service.shared),
+            config.shovel.predeclared,
+            config.bridge.tls.clone(),
+        );
+        admin.start_migrations(&management.handle(), Arc::clone(&service.shared));
+
+        let publisher = admin.clone();
+        let shared = Arc::clone(&service.shared);
+        let protocol = config.events.protocol;
+        management.spawn_fn(move || {
+            actix::spawn(publisher.publish_events(shared, protocol));
+        });
+        Ok(())
+    }
+
+    /// The limits and settings of clients' sessions, from the configuration.
+    fn session_limits(&self, config: &Config) -> Limits {
         let messages_of_largest_size = |count| {
             let bytes = config.amqp.message_size_max.saturating_mul(count);
             usize::try_from(bytes).unwrap_or(usize::MAX)
         };
         let client_max = config.limits.client_bytes_max();
-        let limits = Limits {
+        Limits {
             channel_max: config.amqp.channel_max,
             frame_max: config.amqp.frame_max,
             heartbeat_s: config.amqp.heartbeat_s,
@@ -194,7 +212,12 @@ impl Node {
             has_events: config.events.enabled,
             panics_on: test_switch("WARREN_TEST_PANICS_ON"),
             ..Limits::default()
-        };
+        }
+    }
+
+    /// Creates what all AMQP connections share. The services of other protocols derive from it.
+    fn amqp_service(&self, config: &Config) -> Service {
+        let limits = self.session_limits(config);
         let sockets = Sockets::of_process();
         let connections_max = config.amqp.connections_max.min(sockets.clients);
         if connections_max < config.amqp.connections_max {
@@ -227,56 +250,93 @@ impl Node {
     }
 }
 
-/// The protocols and the service of each kind of listener for clients.
-type Services = Vec<(Serves, &'static [Offer], Service)>;
-
-fn own_services(config: &Config, amqp: &Service) -> Services {
-    let sockets = Arc::new(());
-    let own = protocols::ALL.iter().filter_map(|protocol| {
-        let ports = protocol.ports.as_ref()?;
-        Some((
-            Serves::Protocol(ports.section.0),
-            std::slice::from_ref(&protocol.offer),
-            own_service(config, ports, amqp, &sockets),
-        ))
-    });
-    own.chain([(Serves::Amqp, protocols::SHARING.as_slice(), amqp.clone())])
-        .collect()
+/// Waits until the flag in `drains` equals `awaited_value`, or the node must stop.
+async fn await_transition(
+    drains: &mut watch::Receiver<bool>,
+    awaited_value: bool,
+    shutdown: &mut ShutdownSignal,
+) -> anyhow::Result<Transition> {
+    tokio::select! {
+        result = drains.wait_for(|is_drained| *is_drained == awaited_value) => match result {
+            Ok(_) => Ok(Transition::DrainChanged),
+            Err(_closed) => Ok(Transition::Stop { next_stage: None }),
+        },
+        next_stage = shutdown.wait() => Ok(Transition::Stop { next_stage: next_stage? }),
+    }
 }
 
-/// A protocol with its own ports has its own limit of connections, admission, and threads: a thread
-/// serves its actors in turn, so a queue or an AMQP client would wait behind a whole fleet at each
-/// step. It shares all budgets of memory with AMQP. `sockets` counts the connections of all such
-/// protocols, which together leave some open files to AMQP.
-fn own_service(config: &Config, ports: &Ports, amqp: &Service, sockets: &Arc<()>) -> Service {
+/// What serves the connections of one kind of listener for clients.
+struct ListenerService {
+    serves: Serves,
+    /// The protocols that clients can speak on such a listener.
+    protocols: &'static [Offer],
+    service: Service,
+}
+
+/// Creates a service for each protocol that has its own ports, and adds that of AMQP's ports.
+fn listener_services(config: &Config, amqp: &Service) -> Vec<ListenerService> {
+    // The number of references to this value counts the sockets of all protocols but AMQP.
+    let sockets = Arc::new(());
+    let mut services = Vec::new();
+    for protocol in protocols::ALL {
+        if let Some(ports) = &protocol.ports {
+            services.push(ListenerService {
+                serves: Serves::Protocol(ports.section.0),
+                protocols: std::slice::from_ref(&protocol.offer),
+                service: protocol_service(config, ports, amqp, &sockets),
+            });
+        }
+    }
+
+    services.push(ListenerService {
+        serves: Serves::Amqp,
+        protocols: protocols::ON_AMQP_PORTS.as_slice(),
+        service: amqp.clone(),
+    });
+    services
+}
+
+/// Creates the service of a protocol that has its own ports.
+///
+/// Such a protocol has its own limit of connections, admission, and threads: a thread serves its
+/// actors in turn, so a queue or an AMQP client would wait behind a whole fleet at each step. It
+/// shares all budgets of memory with AMQP. `sockets` counts the connections of all such protocols,
+/// which together leave some open files to AMQP.
+fn protocol_service(config: &Config, ports: &Ports, amqp: &Service, sockets: &Arc<()>) -> Service {
     let mut limits = Limits::clone(&amqp.shared.limits);
-    let wanted = (ports.limits)(config, &mut limits);
-    let files = Sockets::of_process().clients;
-    let connections_max = if wanted == 0 {
-        files - KEPT_FOR_AMQP.min(files / 4)
+    let configured_max = (ports.limits)(config, &mut limits);
+    let client_sockets = Sockets::of_process().clients;
+    let shared_max = if configured_max == 0 {
+        client_sockets - SOCKETS_KEPT_FOR_AMQP.min(client_sockets / 4)
     } else {
-        wanted.min(files)
+        client_sockets
     };
-    let mut threads = Arc::clone(&amqp.shared.threads);
+    let connections_max = if configured_max == 0 {
+        shared_max
+    } else {
+        configured_max.min(client_sockets)
+    };
+
     let serves = Serves::Protocol(ports.section.0);
-    if config
+    let is_enabled = config
         .listeners()
         .iter()
-        .any(|listener| listener.serves == serves && !listener.addresses.is_empty())
-    {
-        ports
-            .names
-            .iter()
-            .for_each(|name| amqp.shared.directory.statistics().add_protocol(name.label));
+        .any(|listener| listener.serves == serves && !listener.addresses.is_empty());
+    let mut threads = Arc::clone(&amqp.shared.threads);
+    if is_enabled {
+        for name in ports.names {
+            amqp.shared.directory.statistics().add_protocol(name.label);
+        }
         threads = threads.iter().map(|_| Arbiter::new().handle()).collect();
     }
+
     Service {
         connections_max,
         admission: Admission::new(unauthenticated_max(connections_max)),
         connections: amqp.connections.with_own_count(),
         quotas: vec![Quota {
             sockets: Arc::clone(sockets),
-            max: if wanted == 0 { connections_max } else { files },
+            max: shared_max,
         }],
         shared: Arc::new(host::Shared {
             limits: Arc::new(limits),
@@ -291,65 +351,72 @@ fn own_service(config: &Config, ports: &Ports, amqp: &Service, sockets: &Arc<()>
 /// its layers.
 fn listen_for_clients(
     certificates: &Certificates,
-    services: &Services,
+    services: &[ListenerService],
     admin: &Admin,
 ) -> anyhow::Result<()> {
     for (kind, credentials) in &certificates.listeners {
-        let Some(&(_, protocols, ref service)) =
-            services.iter().find(|(serves, ..)| *serves == kind.serves)
-        else {
+        // Listeners that are not for clients, such as the HTTP API's, have no service.
+        let Some(entry) = services.iter().find(|entry| entry.serves == kind.serves) else {
             continue;
         };
+        let mut service = entry.service.clone();
+        if let Some(websocket) = &kind.websocket
+            && websocket.connections_max > 0
+        {
+            service.quotas.push(Quota {
+                sockets: Arc::default(),
+                max: websocket.connections_max,
+            });
+        }
+
         let web = if kind.websocket.is_some() { "Web " } else { "" };
         let title = kind.purpose.split(' ').next().unwrap_or_default();
-        let mut service = service.clone();
-        let max = kind
-            .websocket
-            .as_ref()
-            .map(|web| web.connections_max)
-            .filter(|max| *max > 0);
-        service.quotas.extend(max.map(|max| Quota {
-            sockets: Arc::default(),
-            max,
-        }));
         for address in &kind.addresses {
-            let mut layers: Vec<_> = credentials.iter().cloned().map(tls::layer).collect();
-            if let Some(WebSocket {
-                path,
-                origins,
-                subprotocols,
-                has_messages,
-                ..
-            }) = kind.websocket.clone()
-            {
-                layers.push(websocket::layer(websocket::Settings {
-                    path,
-                    origins,
-                    subprotocols,
-                    has_messages,
-                }));
+            let mut layers = Vec::new();
+            if let Some(credentials) = credentials {
+                layers.push(tls::layer(credentials.clone()));
+            }
+            if let Some(options) = &kind.websocket {
+                layers.push(websocket::layer(websocket_settings(options.clone())));
             }
             let port = Port {
-                protocols,
+                protocols: entry.protocols,
                 layers,
                 expects_proxy: kind.expects_proxy,
                 service: service.clone(),
             };
-            let failed = || format!("cannot listen for clients on {address}");
-            let address = address.resolve()?;
-            let listener = Listener::start(address, port).with_context(failed)?;
-            tracing::info!(%address, tls = credentials.is_some(), "listening for {web}{title} clients");
-            admin
-                .listeners()
-                .add(kind, address.ip(), address.port(), Some(listener));
+
+            let socket_address = address.resolve()?;
+            let listener = Listener::start(socket_address, port)
+                .with_context(|| format!("cannot listen for clients on {address}"))?;
+            tracing::info!(
+                address = %socket_address,
+                tls = credentials.is_some(),
+                "listening for {web}{title} clients"
+            );
+            admin.listeners().add(
+                kind,
+                socket_address.ip(),
+                socket_address.port(),
+                Some(listener),
+            );
         }
     }
     Ok(())
 }
 
+fn websocket_settings(options: WebSocket) -> websocket::Settings {
+    websocket::Settings {
+        path: options.path,
+        origins: options.origins,
+        subprotocols: options.subprotocols,
+        has_messages: options.has_messages,
+    }
+}
+
 /// Closes the ports for clients and their connections whenever the node is cut off, and opens the
 /// ports again afterwards.
-async fn follow_isolation(mut cut_off: watch::Receiver<Option<CutOff>>, admin: Admin) {
+async fn suspend_while_cut_off(mut cut_off: watch::Receiver<Option<CutOff>>, admin: Admin) {
     cut_off.mark_changed();
     while cut_off.changed().await.is_ok() {
         let cause = *cut_off.borrow_and_update();

@@ -24,8 +24,9 @@ use crate::stopped::StoppedNode;
 
 /// The maximum number of operators' calls that may be queued while another one is handled.
 const CALLS_MAX: usize = 16;
-/// A node that has its answers to its join requests within this time does not open its port twice.
-const QUICK_JOIN: Duration = Duration::from_secs(1);
+/// How long joining may take before the node opens its port for operators' calls. A node that joins
+/// sooner is spared opening the port twice.
+const QUICK_JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Answers operators' calls until one starts or resets the node, and returns the [`Stage`] in which
 /// the process restarts. Returns `None` if the process should end.
@@ -36,7 +37,12 @@ pub(super) async fn run_stopped(
     let tls = crate::cluster_port::credentials(&config.cluster).context("cluster.tls_*")?;
     actix::spawn(renewal::watch(tls.iter().cloned().collect())?);
     let (peer_links, mut calls_rx) = listen(&config, tls.clone())?;
-    tracing::info!(node = config.node.name, cluster = %config.cluster.listen, "the node is stopped, and waits for an operator");
+    tracing::info!(
+        node = config.node.name,
+        cluster = %config.cluster.listen,
+        "the node is stopped, and waits for an operator"
+    );
+
     let stopped = StoppedNode {
         config,
         tls,
@@ -48,16 +54,17 @@ pub(super) async fn run_stopped(
     Ok(next)
 }
 
-/// Answers `ping` until `joining` is done.
+/// Awaits `joining`, and answers operators' calls such as `ping` on the cluster port meanwhile.
 pub(super) async fn answer_calls_during<T>(
     config: &Config,
     tls: Option<&Credentials>,
     joining: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
     let mut joining = Box::pin(joining);
-    if let Ok(joined) = tokio::time::timeout(QUICK_JOIN, &mut joining).await {
+    if let Ok(joined) = tokio::time::timeout(QUICK_JOIN_TIMEOUT, &mut joining).await {
         return joined;
     }
+
     let (peer_links, mut calls_rx) = listen(config, tls.cloned())?;
     let node = StoppedNode {
         config: config.clone(),
@@ -68,15 +75,19 @@ pub(super) async fn answer_calls_during<T>(
     let joined = loop {
         tokio::select! {
             joined = &mut joining => break joined,
-            Some((call, answer)) = calls_rx.recv() => node.answer_while_joining(&call, answer).await,
+            Some((call, answer)) = calls_rx.recv() => {
+                node.answer_while_joining(&call, answer).await;
+            }
         }
     };
+
     drop(calls_rx);
     tokio::task::spawn_blocking(move || peer_links.shutdown()).await?;
     joined
 }
 
-/// Opens the cluster port for operators' calls only.
+/// Opens the cluster port for operators' calls only. Returns the handle that closes the port, and
+/// the calls, each with the means to answer it.
 fn listen(
     config: &Config,
     tls: Option<Credentials>,
@@ -84,25 +95,21 @@ fn listen(
     let data_dir = &config.node.data_dir;
     // The incarnation that has just ended.
     let incarnation = stored_number(&data_dir.join(INCARNATION))?;
-    let identity = crate::cluster_port::identity(
-        config,
-        incarnation,
-        stored_number(&data_dir.join(DIRECTORY))?,
-    );
+    let data_dir_id = stored_number(&data_dir.join(DIRECTORY))?;
+    let identity = crate::cluster_port::identity(config, incarnation, data_dir_id);
     let options = transport::Options {
         unreachable_after_ms: config.cluster.silence_ms,
         tls,
         is_stopped: true,
         ..transport::Options::default()
     };
+
     let (calls_tx, calls_rx) = mpsc::channel(CALLS_MAX);
-    let listen = config.cluster.listen.resolve()?;
+    let address = config.cluster.listen.resolve()?;
     let inbox = Arc::new(NullInbox);
     let calls = Arc::new(CallQueue(calls_tx));
-    Ok((
-        GrpcTransport::start(identity, listen, Vec::new(), options, inbox, calls)?,
-        calls_rx,
-    ))
+    let port = GrpcTransport::start(identity, address, Vec::new(), options, inbox, calls)?;
+    Ok((port, calls_rx))
 }
 
 /// Receives nothing, because a stopped node accepts no peer links.

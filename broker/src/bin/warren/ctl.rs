@@ -10,6 +10,7 @@ use std::{
 };
 
 use tokio::net::TcpStream;
+use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use warren_admin::diagnostics;
 use warren_admin_api::{Cause, Failure, ProcessRow, Request, json};
@@ -26,8 +27,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Timeout for connecting to a listener's port.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node's rows, parsed.
-type Parsed = Result<Vec<serde_json::Value>, Failure>;
+/// The result of a call to a node: the rows of its answer, parsed as JSON.
+type CallResult = Result<Vec<serde_json::Value>, Failure>;
 
 pub(super) fn main(args: Vec<OsString>) -> ExitCode {
     let Exit { status, text } = run(args).unwrap_or_else(|exit| exit);
@@ -40,18 +41,12 @@ pub(super) fn main(args: Vec<OsString>) -> ExitCode {
     ExitCode::from(status)
 }
 
+/// Carries out the command line. An `Err` is an early exit, which is printed like any other.
 fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
-    let parse = || {
-        Invocation::parse(args.clone(), process_env(), |path| {
-            std::fs::read_to_string(path)
-        })
-    };
-    let mut invocation = parse()?;
-    let failed = |error: io::Error| Exit::error(Cause::Failed, &error.to_string());
-    let invalid = |text: String| Exit::error(Cause::Invalid, &text);
+    let mut invocation = parse_command_line(&args)?;
     if invocation.wants_password() {
         let mut line = String::new();
-        io::stdin().lock().read_line(&mut line).map_err(failed)?;
+        io::stdin().lock().read_line(&mut line).map_err(io_exit)?;
         invocation.set_password(&line)?;
     }
     if let Some(file) = invocation.plugins_file().map(Path::to_path_buf) {
@@ -60,99 +55,131 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
             return Ok(save_plugins(&file, change));
         }
     }
-    let file_name = invocation
-        .file()
-        .map_or_else(|| "-".to_owned(), |file| file.display().to_string());
     if invocation.is("import_definitions") {
-        let text = match invocation.file().map(std::fs::read_to_string) {
-            Some(read) => {
-                read.map_err(|error| invalid(format!("{file_name} cannot be read: {error}")))?
-            }
-            None => io::read_to_string(io::stdin().lock()).map_err(failed)?,
-        };
-        if text.is_empty() {
-            return Err(invalid(format!("File {file_name} is zero-sized")));
-        }
-        invocation.set_document(text);
+        let definitions = read_definitions(invocation.file())?;
+        invocation.set_document(definitions);
     }
-    let recovered = invocation.ends_offline(|config, survivors, accept_loss| {
+
+    let offline_exit = invocation.ends_offline(|config, survivors, accept_loss| {
         recovery::run(config, survivors, accept_loss, boot::open_replicas)
             .map_err(|error| format!("{error:#}"))
     });
-    if let Some(exit) = recovered {
+    if let Some(exit) = offline_exit {
         return Ok(exit);
     }
+
     let is_backup = invocation.is("backup") || invocation.is("restore");
-    let mut builder = match is_backup {
+    let mut builder = if is_backup {
         // Another thread must answer the node's keep-alive pings while this one waits for the file.
-        true => tokio::runtime::Builder::new_multi_thread(),
-        false => tokio::runtime::Builder::new_current_thread(),
+        tokio::runtime::Builder::new_multi_thread()
+    } else {
+        tokio::runtime::Builder::new_current_thread()
     };
-    let runtime = builder
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .map_err(failed)?;
-    let began = Instant::now();
-    while invocation.awaits_cookie && began.elapsed() < invocation.timeout {
+    builder.worker_threads(1).enable_all();
+    let runtime = builder.build().map_err(io_exit)?;
+
+    // Parsing reads the cookie file, which a starting node may not have written yet.
+    let started_at = Instant::now();
+    while invocation.awaits_cookie && started_at.elapsed() < invocation.timeout {
         runtime.block_on(async { sleep(PAUSE).await });
-        invocation = parse()?;
+        invocation = parse_command_line(&args)?;
     }
-    invocation.timeout = invocation
-        .timeout
-        .saturating_sub(Duration::from_secs(began.elapsed().as_secs()));
+    let time_waited = Duration::from_secs(started_at.elapsed().as_secs());
+    invocation.timeout = invocation.timeout.saturating_sub(time_waited);
+
     if invocation.is("log_tail_stream") {
-        let followed = runtime.block_on(follow_log(&invocation));
-        return followed
-            .map(|()| Exit::success(""))
-            .map_err(|failure| invocation.failed(failure));
+        let result = runtime.block_on(follow_log(&invocation));
+        result.map_err(|failure| invocation.failed(failure))?;
+        return Ok(Exit::success(""));
     }
     if is_backup {
-        return runtime
-            .block_on(backup::run(&invocation))
-            .map(Exit::success)
-            .map_err(|failure| invocation.failed(failure));
+        let result = runtime.block_on(backup::run(&invocation));
+        let output = result.map_err(|failure| invocation.failed(failure))?;
+        return Ok(Exit::success(output));
     }
+    call_node(invocation, &runtime)
+}
+
+fn parse_command_line(args: &[OsString]) -> Result<Invocation, Exit> {
+    Invocation::parse(args.to_vec(), process_env(), |path| {
+        std::fs::read_to_string(path)
+    })
+}
+
+/// The exit after an IO error of the tool itself.
+fn io_exit(error: io::Error) -> Exit {
+    Exit::error(Cause::Failed, &error.to_string())
+}
+
+/// The exit after the operator has named a file or directory that cannot be used.
+fn invalid_exit(text: &str) -> Exit {
+    Exit::error(Cause::Invalid, text)
+}
+
+/// Reads the definitions to import from `file`, or else from standard input.
+fn read_definitions(file: Option<&Path>) -> Result<String, Exit> {
+    let file_name = file.unwrap_or_else(|| Path::new("-")).display();
+    let text = match file {
+        Some(file) => std::fs::read_to_string(file)
+            .map_err(|error| invalid_exit(&format!("{file_name} cannot be read: {error}")))?,
+        None => io::read_to_string(io::stdin().lock()).map_err(io_exit)?,
+    };
+    if text.is_empty() {
+        return Err(invalid_exit(&format!("File {file_name} is zero-sized")));
+    }
+    Ok(text)
+}
+
+/// Carries out a command that consists of one request to a node.
+fn call_node(mut invocation: Invocation, runtime: &Runtime) -> Result<Exit, Exit> {
     if invocation.is_order() {
-        match runtime.block_on(order::reach(
-            &invocation,
-            &invocation.own,
-            invocation.node_lookup(),
-        )) {
+        let search = order::find_process(&invocation, &invocation.own, invocation.node_lookup());
+        match runtime.block_on(search) {
             Ok(node) => {
                 invocation.set_node(&node.address);
                 return Ok(runtime.block_on(order::carry_out(&invocation, &node)));
             }
-            // The local node is not running, so the tool joins on its behalf below.
-            Err(Failure {
-                kind: Cause::Unreachable,
-                ..
-            }) if invocation.joins().is_some() && !invocation.names_node => {}
-            Err(failure) => return Err(invocation.failed(failure)),
+            Err(failure) => {
+                // If the local node is not running, the tool joins on its behalf below.
+                let joins_local_node = invocation.joins().is_some() && !invocation.names_node;
+                if failure.kind != Cause::Unreachable || !joins_local_node {
+                    return Err(invocation.failed(failure));
+                }
+            }
         }
     }
-    if let Some(data_dir) = invocation.joins().map(|config| &config.node.data_dir) {
-        let data_dir_id =
-            joining::assign_data_dir_id(data_dir).map_err(|error| invalid(format!("{error:#}")))?;
-        if joining::read(data_dir).is_ok_and(|joined| joined.is_some()) {
-            return Err(invalid(
-                "the node has joined a cluster already: start it".to_owned(),
-            ));
-        }
-        invocation
-            .set_data_dir_id(data_dir_id, cluster_port::versions().supported())
-            .map_err(|error| invalid(error.to_string()))?;
-    }
+    prepare_join(&mut invocation)?;
+
     let exit = runtime.block_on(call_with_retries(&invocation));
-    if let Some(file) = invocation
-        .file()
-        .filter(|_| invocation.is("export_definitions") && exit.status == 0)
-    {
-        std::fs::write(file, &exit.text)
-            .map_err(|error| invalid(format!("{file_name} cannot be written: {error}")))?;
+    let has_exported = invocation.is("export_definitions") && exit.status == 0;
+    if has_exported && let Some(file) = invocation.file() {
+        std::fs::write(file, &exit.text).map_err(|error| {
+            invalid_exit(&format!("{} cannot be written: {error}", file.display()))
+        })?;
         return Ok(Exit::success(""));
     }
     Ok(exit)
+}
+
+/// If the command joins a cluster for the local node, checks that the node is new, and adds the id
+/// of its data directory to the request.
+fn prepare_join(invocation: &mut Invocation) -> Result<(), Exit> {
+    let Some(config) = invocation.joins() else {
+        return Ok(());
+    };
+    let data_dir = &config.node.data_dir;
+    let data_dir_id = joining::assign_data_dir_id(data_dir)
+        .map_err(|error| invalid_exit(&format!("{error:#}")))?;
+    if let Ok(Some(_)) = joining::read(data_dir) {
+        return Err(invalid_exit(
+            "the node has joined a cluster already: start it",
+        ));
+    }
+
+    invocation
+        .set_data_dir_id(data_dir_id, cluster_port::versions().supported())
+        .map_err(|error| invalid_exit(&error.to_string()))?;
+    Ok(())
 }
 
 /// Writes the file with the enabled plugins. The server does not read it, so a failure is only a
@@ -171,18 +198,22 @@ fn save_plugins(file: &Path, change: PluginChange) -> Exit {
     change.exit
 }
 
+/// Prints the line that announces a command, and takes it, so that it is printed only once.
 fn show_banner(banner: &mut Option<String>) {
     if let Some(text) = banner.take() {
         let _closed = show(&text);
     }
 }
 
+/// Writes `text` to standard output, and flushes it.
 fn show(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes())?;
     out.flush()
 }
 
+/// Sends the command's request, and repeats it for as long as the command asks for that and its
+/// timeout allows.
 async fn call_with_retries(invocation: &Invocation) -> Exit {
     let deadline = Instant::now() + invocation.timeout;
     // Scripts take any output as a sign that the node runs, so the banner is printed only once the
@@ -198,27 +229,27 @@ async fn call_with_retries(invocation: &Invocation) -> Exit {
             .unwrap_or_else(|_| Err(Failure::timed_out()))
             .and_then(|rows| save_join_answer(invocation, rows));
         if let (Ok(rows), Some(node)) = (&outcome, &node) {
-            let failed = unreachable(&invocation.ports_to_connect(rows, node)).await;
+            let failed = unreachable_addresses(&invocation.ports_to_connect(rows, node)).await;
             if !failed.is_empty() {
                 return invocation.ports_failed(rows, &failed);
             }
         }
-        if invocation.is("forget_cluster_node")
-            && matches!(
-                outcome,
-                Err(Failure {
-                    kind: Cause::Temporary | Cause::TimedOut,
-                    ..
-                })
-            )
-            && Box::pin(order::ask_to_leave(invocation)).await.is_ok()
-        {
-            return Exit::success("");
-        }
-        let warning = outcome
+
+        // The cluster may need the vote of the node that it is to forget.
+        let is_stuck = outcome
             .as_ref()
-            .ok()
-            .and_then(|rows| invocation.warning(rows));
+            .is_err_and(|failure| matches!(failure.kind, Cause::Temporary | Cause::TimedOut));
+        if is_stuck && invocation.is("forget_cluster_node") {
+            let leave_result = Box::pin(order::ask_to_leave(invocation)).await;
+            if leave_result.is_ok() {
+                return Exit::success("");
+            }
+        }
+
+        let warning = match &outcome {
+            Ok(rows) => invocation.warning(rows),
+            Err(_) => None,
+        };
         match invocation.judge(outcome) {
             Next::Exit(exit) => {
                 if exit.status == 0 {
@@ -232,7 +263,7 @@ async fn call_with_retries(invocation: &Invocation) -> Exit {
             Next::Again(_) => sleep(PAUSE).await,
             Next::AwaitEnd(process, exit) => {
                 let node = node.as_deref().unwrap_or(&invocation.node);
-                return await_end(invocation, node, &process, deadline, exit).await;
+                return await_process_end(invocation, node, &process, deadline, exit).await;
             }
         }
     }
@@ -244,37 +275,35 @@ async fn follow_log(invocation: &Invocation) -> Result<(), Failure> {
         .request()
         .parse("duration")
         .map_or(Duration::MAX, Duration::from_secs);
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut node = None;
-    let mut position = u64::MAX;
-    let mut answer = timeout(
-        invocation.timeout,
-        ask(invocation, &mut node, &mut invocation.banner()),
-    )
-    .await;
+    let mut banner = invocation.banner();
+    let mut answer = timeout(invocation.timeout, ask(invocation, &mut node, &mut banner)).await;
     let node = node.as_deref().unwrap_or(&invocation.node);
+
+    // The number of the next line to print. Before the first answer, no line counts as skipped.
+    let mut position = u64::MAX;
     loop {
-        let row = answer
-            .unwrap_or_else(|_| Err(Failure::timed_out()))?
-            .pop()
-            .unwrap_or_default();
-        let (next, mut lines): (u64, Vec<String>) = serde_json::from_value(row)
+        let mut rows = answer.unwrap_or_else(|_| Err(Failure::timed_out()))?;
+        let row = rows.pop().unwrap_or_default();
+        let (next_position, mut lines): (u64, Vec<String>) = serde_json::from_value(row)
             .map_err(|error| Failure::new(Cause::Unreachable, error.to_string()))?;
-        let missed = next
-            .saturating_sub(position)
-            .saturating_sub(lines.len() as u64);
-        if missed > 0 {
-            lines.insert(0, format!("({missed} lines skipped)"));
+
+        let new_line_count = next_position.saturating_sub(position);
+        let skipped = new_line_count.saturating_sub(lines.len() as u64);
+        if skipped > 0 {
+            lines.insert(0, format!("({skipped} lines skipped)"));
         }
-        if lines
-            .into_iter()
-            .try_for_each(|line| show(&(line + "\n")))
-            .is_err()
-            || began.elapsed() >= duration
-        {
+        for line in lines {
+            let Ok(()) = show(&(line + "\n")) else {
+                return Ok(());
+            };
+        }
+        if started_at.elapsed() >= duration {
             return Ok(());
         }
-        position = next;
+
+        position = next_position;
         sleep(PAUSE).await;
         let request = invocation.request().clone().with("position", position);
         answer = timeout(
@@ -285,33 +314,36 @@ async fn follow_log(invocation: &Invocation) -> Result<(), Failure> {
     }
 }
 
-/// Waits until a node's process, local or remote, has exited.
-async fn await_end(
+/// Waits until `process`, the local or remote process of the node at the address `node`, has
+/// exited. Returns `exit` then, or an error at the `deadline`.
+async fn await_process_end(
     invocation: &Invocation,
     node: &str,
-    ending: &ProcessRow,
+    process: &ProcessRow,
     deadline: Instant,
     exit: Exit,
 ) -> Exit {
     let question = Request::new("process");
     loop {
-        if !ending.is_here() {
+        if !process.is_here() {
             let answer = timeout_at(deadline, call(invocation, node, &question, &mut None)).await;
+            let Ok(Ok(rows)) = answer else {
+                return exit;
+            };
+            let Some(row) = rows.into_iter().next() else {
+                return exit;
+            };
             // A new process may already answer at the same address.
-            let row = answer
-                .ok()
-                .and_then(Result::ok)
-                .and_then(|rows| rows.into_iter().next());
-            if row.is_none_or(|row| {
-                serde_json::from_value(row).is_ok_and(|process: ProcessRow| process != *ending)
-            }) {
+            let responder = serde_json::from_value::<ProcessRow>(row);
+            if responder.is_ok_and(|responder| responder != *process) {
                 return exit;
             }
         }
+
         if Instant::now() + PAUSE >= deadline {
             return Exit::error(
                 Cause::Temporary,
-                &format!("the node's process {} has not ended yet", ending.pid),
+                &format!("the node's process {} has not ended yet", process.pid),
             );
         }
         sleep(PAUSE).await;
@@ -323,7 +355,7 @@ async fn ask(
     invocation: &Invocation,
     address: &mut Option<String>,
     banner: &mut Option<String>,
-) -> Parsed {
+) -> CallResult {
     if invocation.is("resolve_hostname") && invocation.request().is_set("offline") {
         return parse_rows(&diagnostics::resolve(invocation.request()).await?);
     }
@@ -337,21 +369,19 @@ async fn ask(
 
 /// The address of the node that the command line names.
 async fn find_node(invocation: &Invocation) -> Result<String, Failure> {
-    match invocation.node_lookup() {
-        None => Ok(invocation.node.clone()),
-        Some(question) => invocation
-            .resolved_address(&call(invocation, &invocation.node, &question, &mut None).await?),
-    }
+    let Some(lookup) = invocation.node_lookup() else {
+        return Ok(invocation.node.clone());
+    };
+    let rows = call(invocation, &invocation.node, &lookup, &mut None).await?;
+    invocation.resolved_address(&rows)
 }
 
-/// The addresses that accept no connection within the timeout.
-async fn unreachable(addresses: &[String]) -> Vec<String> {
+/// Returns those of the `addresses` that accept no TCP connection within [`CONNECT_TIMEOUT`].
+async fn unreachable_addresses(addresses: &[String]) -> Vec<String> {
     let mut failed = Vec::new();
     for address in addresses {
-        if !matches!(
-            timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await,
-            Ok(Ok(_))
-        ) {
+        let connection = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+        if !matches!(connection, Ok(Ok(_))) {
             failed.push(address.clone());
         }
     }
@@ -359,23 +389,19 @@ async fn unreachable(addresses: &[String]) -> Vec<String> {
 }
 
 /// After a join request, stores the cluster's answer in the joining node's data directory.
-fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Parsed {
+fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> CallResult {
     let Some(config) = invocation.joins() else {
         return Ok(rows);
     };
-    let failed = |text: String| Failure {
-        kind: Cause::Failed,
-        text,
+    let first_row = rows.first().cloned();
+    let Some(answer) = first_row.and_then(|row| serde_json::from_value(row).ok()) else {
+        let text = "the node does not support join requests";
+        return Err(Failure::new(Cause::Failed, text));
     };
-    let answer = rows
-        .first()
-        .cloned()
-        .and_then(|row| serde_json::from_value(row).ok());
-    let answer =
-        answer.ok_or_else(|| failed("the node does not support join requests".to_owned()))?;
-    let asked_id = invocation.request().parse("data_dir_id")?;
-    joining::store_answer(&config.node.data_dir, asked_id, answer)
-        .map_err(|error| failed(format!("{error:#}")))?;
+
+    let requested_id = invocation.request().parse("data_dir_id")?;
+    joining::store_answer(&config.node.data_dir, requested_id, answer)
+        .map_err(|error| Failure::new(Cause::Failed, format!("{error:#}")))?;
     Ok(rows)
 }
 
@@ -385,13 +411,13 @@ async fn call(
     node: &str,
     request: &Request,
     banner: &mut Option<String>,
-) -> Parsed {
+) -> CallResult {
     let rows = connect(invocation, node, request).await?;
     show_banner(banner);
     parse_rows(&rows.collect().await.map_err(cluster_port::failure)?)
 }
 
-fn parse_rows(rows: &[String]) -> Parsed {
+fn parse_rows(rows: &[String]) -> CallResult {
     rows.iter()
         .map(|row| json::read(row).map_err(|error| Failure::new(Cause::Failed, error.to_string())))
         .collect()

@@ -42,22 +42,26 @@ fn main() -> ExitCode {
     if let [_, flag, dir] = args.as_slice()
         && flag == "--write-manuals"
     {
-        let written = warren_broker::manuals::write(Path::new(dir));
-        let written = written.inspect_err(|error| eprintln!("{}: {error}", dir.display()));
-        return ExitCode::from(u8::from(written.is_err()));
+        if let Err(error) = warren_broker::manuals::write(Path::new(dir)) {
+            eprintln!("{}: {error}", dir.display());
+            return ExitCode::FAILURE;
+        }
+        return ExitCode::SUCCESS;
     }
-    let program = match args.get(1).and_then(|word| word.to_str()) {
+
+    let tool = match args.get(1).and_then(|word| word.to_str()) {
         Some("ctl") => Some("warrenctl"),
         Some("perf") if cfg!(feature = "perf") => Some("warren-perf"),
         _ => None,
     };
     // Replace `warren ctl` or `warren perf` with the tool's own name, which help and error messages
     // then show.
-    if let Some(program) = program {
-        args.splice(..2, [program.into()]);
+    if let Some(tool) = tool {
+        args.splice(..2, [tool.into()]);
     }
-    let called = args.first().map(Path::new).and_then(Path::file_name);
-    match called.and_then(|name| name.to_str()) {
+
+    let program_name = args.first().map(Path::new).and_then(Path::file_name);
+    match program_name.and_then(|name| name.to_str()) {
         Some(name) if TOOLS.contains(&name) => ctl::main(args),
         #[cfg(feature = "perf")]
         Some("warren-perf") => perf::main(args),

@@ -1,4 +1,4 @@
-//! The server: flags and exit codes.
+//! The server's entry point: reads the configuration, runs the node, and chooses the exit status.
 
 use std::io::{Write as _, stderr, stdout};
 use std::process::ExitCode;
@@ -12,18 +12,20 @@ use warren_directory::stage::Stage;
 pub(super) fn main() -> ExitCode {
     let config = match Config::of_process() {
         Ok(config) => config,
-        Err(error) => return say(&error.to_string(), error.exit_code()),
+        Err(error) => return exit_with(&error.to_string(), error.exit_code()),
     };
     if let Some(report) = &config.rabbitmq.found.report {
         return match boot::check(&config) {
-            Ok(()) => say(&format!("{report}The node accepts this configuration."), 0),
-            Err(error) => say(&format!("{report}{error:#}"), EXIT_CONFIG),
+            Ok(()) => exit_with(&format!("{report}The node accepts this configuration."), 0),
+            Err(error) => exit_with(&format!("{report}{error:#}"), EXIT_CONFIG),
         };
     }
+
     log_level::start(&config.log);
     startup::begin(&config);
     let stage = Stage::of_process();
     let is_stopped = matches!(stage, Stage::Stopped { .. });
+    // Entering a stage replaces the process, and only returns if that fails.
     let error = match boot::run(config, stage) {
         Ok(None) => return ExitCode::SUCCESS,
         Ok(Some(next)) => next.enter().into(),
@@ -40,10 +42,15 @@ pub(super) fn main() -> ExitCode {
         Err(error) => error,
     };
     tracing::error!(reason = format!("{error:#}"), "the node cannot go on");
-    let of_config = error.is::<warren_config::Error>()
+    ExitCode::from(exit_status(&error))
+}
+
+/// The exit status that tells a supervisor which kind of error has ended the node.
+fn exit_status(error: &anyhow::Error) -> u8 {
+    let is_config_error = error.is::<warren_config::Error>()
         || error.is::<warren_cluster::tls::Error>()
         || error.is::<warren_broker::joining::Error>();
-    ExitCode::from(if of_config {
+    if is_config_error {
         EXIT_CONFIG
     } else if error.is::<warren_cluster::log::Error>() {
         EXIT_STORE
@@ -51,11 +58,11 @@ pub(super) fn main() -> ExitCode {
         EXIT_VERSION
     } else {
         EXIT_BROKEN
-    })
+    }
 }
 
-/// Prints the last words of a process that starts no node.
-fn say(text: &str, status: u8) -> ExitCode {
+/// Prints `text`, to standard error unless `status` is 0, and returns `status` as the exit code.
+fn exit_with(text: &str, status: u8) -> ExitCode {
     // A write error is ignored, because there is nowhere left to report it.
     let _ = if status == 0 {
         writeln!(stdout(), "{text}")

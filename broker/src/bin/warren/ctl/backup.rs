@@ -13,6 +13,7 @@ use warren_admin_api::{Cause, Failure};
 use warren_ctl::Invocation;
 use warren_proto::backup::record::Kind;
 
+use self::download::Destination;
 use self::file::Reader;
 
 mod download;
@@ -23,24 +24,28 @@ mod restore;
 /// Carries out the command, and returns its output.
 pub(super) async fn run(invocation: &Invocation) -> Result<String, Failure> {
     let path = invocation.file();
-    let restores = invocation.is("restore");
-    let verifies = invocation.request().is_set("verify");
+    let is_restore = invocation.is("restore");
+    let only_verifies = invocation.request().is_set("verify");
     let name = match path {
         Some(path) => path.display().to_string(),
-        None if restores || verifies => "standard input".to_owned(),
+        None if is_restore || only_verifies => "standard input".to_owned(),
         None => "standard output".to_owned(),
     };
     let job = Job { invocation, name };
-    match invocation.request().parse("what")? {
-        Some(call) => Box::pin(job.restore(path, &call)).await,
-        _ if verifies => {
-            let found = job.verify(open(path).map_err(|error| job.unusable(error))?)?;
-            Ok(invocation.done(&[], &format!("{} is whole: {found}", job.name)))
-        }
-        _ => Box::pin(job.back_up(path)).await,
+
+    // Only the request of a restore has the argument `what`.
+    if let Some(restore_call) = invocation.request().parse("what")? {
+        return Box::pin(job.restore(path, &restore_call)).await;
     }
+    if only_verifies {
+        let input = open(path).map_err(|error| job.read_failure(error))?;
+        let contents = job.verify(input)?;
+        return Ok(invocation.done(&[], &format!("{} is whole: {contents}", job.name)));
+    }
+    Box::pin(job.back_up(path)).await
 }
 
+/// One backup, verification or restore of a file.
 struct Job<'a> {
     invocation: &'a Invocation,
     /// The file's name, for messages.
@@ -48,79 +53,88 @@ struct Job<'a> {
 }
 
 impl Job<'_> {
+    /// Writes a backup to `path`, or else to standard output. Returns the text for the operator.
     async fn back_up(&self, path: Option<&Path>) -> Result<String, Failure> {
-        let failed = |error| self.unwritable(&error);
-        let copied = match path {
+        let write_failure = |error| self.write_failure(&error);
+        let stream = match path {
             None if io::stdout().is_terminal() => {
-                return Err(failed(io::Error::other("it is a terminal")));
+                return Err(write_failure(io::Error::other("it is a terminal")));
             }
             None => {
-                let out = io::stdout().as_fd().try_clone_to_owned().map_err(failed)?;
-                self.download(&File::from(out), false).await?;
-                return Ok(String::new());
+                let stdout = io::stdout().as_fd().try_clone_to_owned();
+                File::from(stdout.map_err(write_failure)?)
             }
-            // A pipe or a device must not be replaced. It may be standard output, so nothing is
-            // printed.
+            // A pipe or a device must not be replaced.
             Some(path) if path.exists() && !path.is_file() => {
-                self.download(&File::create(path).map_err(failed)?, false)
-                    .await?;
-                return Ok(String::new());
+                File::create(path).map_err(write_failure)?
             }
-            Some(path) => {
-                // A symbolic link stays one.
-                let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-                let directory = path
-                    .parent()
-                    .filter(|parent| !parent.as_os_str().is_empty());
-                let directory = directory.unwrap_or_else(|| Path::new("."));
-                // Its mode is 0600, and it is deleted if the backup fails.
-                let partial = tempfile::Builder::new()
-                    .prefix("partial-backup-")
-                    .tempfile_in(directory);
-                let partial = partial.map_err(|error| failed(error.kind().into()))?;
-                let copied = self.download(partial.as_file(), true).await?;
-                partial.as_file().sync_all().map_err(failed)?;
-                partial
-                    .persist(&path)
-                    .map_err(|error| failed(error.error))?;
-                File::open(directory)
-                    .and_then(|directory| directory.sync_all())
-                    .map_err(failed)?;
-                copied
-            }
+            Some(path) => return self.back_up_to_file(path).await,
         };
-        Ok(self
-            .invocation
-            .done(&[], &format!("Wrote {}: {copied}", self.name)))
+
+        self.download(&stream, Destination::Stream).await?;
+        // The stream may be standard output, so nothing is printed.
+        Ok(String::new())
     }
 
-    /// Reads a whole backup. Returns what it holds.
+    /// Writes a backup to a temporary file, syncs it, and only then renames it to `path`.
+    async fn back_up_to_file(&self, path: &Path) -> Result<String, Failure> {
+        let write_failure = |error| self.write_failure(&error);
+        // If `path` is a symbolic link, replace its target and not the link.
+        let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let directory = match path.parent() {
+            Some(parent) if !parent.as_os_str().is_empty() => parent,
+            _ => Path::new("."),
+        };
+
+        // The temporary file has the mode 0600, and is deleted if the backup fails.
+        let temporary = tempfile::Builder::new()
+            .prefix("partial-backup-")
+            .tempfile_in(directory)
+            .map_err(|error| write_failure(error.kind().into()))?;
+        let contents = self
+            .download(temporary.as_file(), Destination::TemporaryFile)
+            .await?;
+
+        temporary.as_file().sync_all().map_err(write_failure)?;
+        temporary
+            .persist(&path)
+            .map_err(|error| write_failure(error.error))?;
+        let directory_handle = File::open(directory).map_err(write_failure)?;
+        directory_handle.sync_all().map_err(write_failure)?;
+
+        let text = format!("Wrote {}: {contents}", self.name);
+        Ok(self.invocation.done(&[], &text))
+    }
+
+    /// Reads a whole backup, and checks its checksums and the order of its records. Returns a
+    /// summary of its contents.
     fn verify(&self, input: impl Read) -> Result<String, Failure> {
-        let mut reader = Reader::new(input).map_err(|error| self.unusable(error))?;
+        let mut reader = Reader::new(input).map_err(|error| self.read_failure(error))?;
         let mut progress = self.progress("Verifying");
         loop {
-            let (kind, _) = reader.read().map_err(|error| self.unusable(error))?;
-            if !progress.count(&kind) {
-                return Err(self.unusable(file::Error::Foreign));
-            }
+            let (kind, _) = reader.read().map_err(|error| self.read_failure(error))?;
+            progress
+                .count(&kind)
+                .map_err(|MisplacedRecord| self.read_failure(file::Error::NotABackup))?;
             if matches!(kind, Kind::End(_)) {
                 return Ok(progress.summary());
             }
         }
     }
 
-    /// The bar is drawn only if standard error is a terminal.
+    /// Creates a progress bar with the label `activity`. It is drawn only if standard error is a
+    /// terminal.
     fn progress(&self, activity: &'static str) -> Progress {
-        let bar = match self.invocation.shows_progress() {
-            true => ProgressBar::no_length(),
-            false => ProgressBar::hidden(),
+        let bar = if self.invocation.shows_progress() {
+            ProgressBar::no_length()
+        } else {
+            ProgressBar::hidden()
         };
-        let style = ProgressStyle::with_template(
-            "{msg} {wide_bar} {human_pos}/{human_len} messages, {eta} left",
-        );
-        let bar = bar.with_style(style.expect("the template is valid"));
+        let template = "{msg} {wide_bar} {human_pos}/{human_len} messages, {eta} left";
+        let style = ProgressStyle::with_template(template).expect("the template is valid");
         Progress {
             bar: bar
+                .with_style(style)
                 .with_message(activity)
                 .with_finish(ProgressFinish::AndClear),
             queues: None,
@@ -128,19 +142,19 @@ impl Job<'_> {
         }
     }
 
-    fn unusable(&self, error: impl Into<file::Error>) -> Failure {
+    /// The failure for a backup file that cannot be read, or is not valid.
+    fn read_failure(&self, error: impl Into<file::Error>) -> Failure {
         Failure::new(Cause::Invalid, format!("{} {}", self.name, error.into()))
     }
 
-    fn unwritable(&self, error: &io::Error) -> Failure {
-        Failure::new(
-            Cause::Invalid,
-            format!("{} cannot be written: {error}", self.name),
-        )
+    /// The failure for a backup file that cannot be written.
+    fn write_failure(&self, error: &io::Error) -> Failure {
+        let text = format!("{} cannot be written: {error}", self.name);
+        Failure::new(Cause::Invalid, text)
     }
 }
 
-/// Follows the records of a backup, and counts their messages.
+/// Follows the records of a backup, checks their order, and counts their messages.
 struct Progress {
     bar: ProgressBar,
     /// The number of queues; `None` before the header.
@@ -149,50 +163,47 @@ struct Progress {
     has_queue: bool,
 }
 
+/// A record is not valid at its position in the backup.
+struct MisplacedRecord;
+
 impl Progress {
-    /// Returns whether the record is in its place.
-    fn count(&mut self, record: &Kind) -> bool {
+    /// Takes note of the backup's next record. The header must come first, and a part must follow
+    /// a record that names one of the header's queues.
+    fn count(&mut self, record: &Kind) -> Result<(), MisplacedRecord> {
         match (record, self.queues) {
             (Kind::Header(header), None) => {
-                self.bar.set_length(
-                    header
-                        .queues
-                        .iter()
-                        .map(|queue| queue.messages)
-                        .fold(0, u64::saturating_add),
-                );
+                let counts = header.queues.iter().map(|queue| queue.messages);
+                self.bar.set_length(counts.fold(0, u64::saturating_add));
                 self.queues = Some(header.queues.len() as u64);
-                true
             }
             (Kind::Queue(position), Some(queues)) => {
                 self.has_queue = u64::from(*position) < queues;
-                self.has_queue
+                if !self.has_queue {
+                    return Err(MisplacedRecord);
+                }
             }
-            (Kind::Part(part), _) if self.has_queue => {
-                self.bar.inc(part.count());
-                true
-            }
-            (Kind::End(_), Some(_)) => true,
-            _ => false,
+            (Kind::Part(part), _) if self.has_queue => self.bar.inc(part.count()),
+            (Kind::End(_), Some(_)) => {}
+            _ => return Err(MisplacedRecord),
         }
+        Ok(())
     }
 
+    /// Says how many messages and queues were counted, and how many of the messages that the header
+    /// has announced are missing.
     fn summary(&self) -> String {
-        let found = summary(self.bar.position(), self.queues.unwrap_or(0));
-        match self
-            .bar
-            .length()
-            .unwrap_or(0)
-            .saturating_sub(self.bar.position())
-        {
-            0 => found,
-            missing => {
-                format!("{found}, without {missing} whose queues were deleted during the backup")
-            }
+        let messages = self.bar.position();
+        let text = summary(messages, self.queues.unwrap_or(0));
+        let missing = self.bar.length().unwrap_or(0).saturating_sub(messages);
+        if missing == 0 {
+            text
+        } else {
+            format!("{text}, without {missing} whose queues were deleted during the backup")
         }
     }
 }
 
+/// Formats a text such as "3 messages in 1 queue".
 fn summary(messages: u64, queues: u64) -> String {
     let plural = |count| if count == 1 { "" } else { "s" };
     format!(
@@ -228,6 +239,7 @@ fn rereadable(mut input: File) -> io::Result<File> {
     })
 }
 
+/// The failure for an answer of a node that does not have the expected format.
 fn not_understood() -> Failure {
     Failure::new(
         Cause::Failed,

@@ -8,121 +8,120 @@ use tokio::time::{Instant, sleep, timeout_at};
 use warren_admin_api::{Cause, Failure, ProcessRow, Request};
 use warren_ctl::{Exit, Invocation, Next};
 
-use super::{PAUSE, Parsed, call, show_banner};
+use super::{CallResult, PAUSE, call, show_banner};
 
 /// A node process that has answered the tool.
-pub(super) struct Reached {
+pub(super) struct NodeProcess {
     pub(super) address: String,
-    process: ProcessRow,
+    row: ProcessRow,
     /// Whether the process runs on this machine. Then the tool notices when it ends.
-    is_here: bool,
+    is_local: bool,
 }
 
-/// Finds the process of the node at `address`, or of the one whose address that node gives in
-/// answer to `lookup`.
-pub(super) async fn reach(
+impl NodeProcess {
+    /// Whether the process has run on this machine, and no longer does.
+    fn has_ended(&self) -> bool {
+        self.is_local && !self.row.is_here()
+    }
+}
+
+/// Finds the process of the node at `address`. With a `lookup`, first sends that request there, and
+/// finds the process at the address in the answer instead.
+pub(super) async fn find_process(
     invocation: &Invocation,
     address: &str,
     lookup: Option<Request>,
-) -> Result<Reached, Failure> {
+) -> Result<NodeProcess, Failure> {
     let deadline = Instant::now() + invocation.timeout;
     let address = match lookup {
-        Some(lookup) => invocation
-            .resolved_address(&repeat(invocation, address, None, &lookup, deadline).await?)?,
+        Some(lookup) => {
+            let rows = call_until_ready(invocation, address, None, &lookup, deadline).await?;
+            invocation.resolved_address(&rows)?
+        }
         None => address.to_owned(),
     };
-    let row = repeat(
-        invocation,
-        &address,
-        None,
-        &Request::new("process"),
-        deadline,
-    )
-    .await?
-    .pop();
-    let process: ProcessRow = serde_json::from_value(row.unwrap_or_default()).unwrap_or_default();
-    Ok(Reached {
+
+    let question = Request::new("process");
+    let mut rows = call_until_ready(invocation, &address, None, &question, deadline).await?;
+    let row: ProcessRow =
+        serde_json::from_value(rows.pop().unwrap_or_default()).unwrap_or_default();
+    Ok(NodeProcess {
         address,
-        is_here: process.is_here(),
-        process,
+        is_local: row.is_here(),
+        row,
     })
 }
 
 /// Tells the stopped node that is to be forgotten to leave its cluster by itself. A cluster of two
 /// cannot commit a node's removal without that node's vote.
-pub(super) async fn ask_to_leave(invocation: &Invocation) -> Parsed {
+pub(super) async fn ask_to_leave(invocation: &Invocation) -> CallResult {
     let deadline = Instant::now() + invocation.timeout;
-    let called = reach(invocation, &invocation.own, invocation.node_lookup()).await?;
+    let contact = find_process(invocation, &invocation.own, invocation.node_lookup()).await?;
     let lookup = Request::new("find_node").with("name", invocation.request().name("node"));
-    let leaving = reach(invocation, &called.address, Some(lookup)).await?;
-    repeat(
-        invocation,
-        &leaving.address,
-        Some(&leaving),
-        &Request::new("reset"),
-        deadline,
-    )
-    .await
+    let leaver = find_process(invocation, &contact.address, Some(lookup)).await?;
+
+    let reset = Request::new("reset");
+    call_until_ready(invocation, &leaver.address, Some(&leaver), &reset, deadline).await
 }
 
-/// Sends the command to the node, and waits until it is complete.
-pub(super) async fn carry_out(invocation: &Invocation, reached: &Reached) -> Exit {
+/// Sends the command to the node, waits until it is complete, and returns what the tool prints.
+pub(super) async fn carry_out(invocation: &Invocation, node: &NodeProcess) -> Exit {
     show_banner(&mut invocation.banner());
-    match invocation.judge(perform(invocation, reached).await) {
+    let result = send_command(invocation, node).await;
+    match invocation.judge(result) {
         Next::Exit(exit) | Next::Again(exit) | Next::AwaitEnd(_, exit) => exit,
     }
 }
 
-async fn perform(invocation: &Invocation, reached: &Reached) -> Parsed {
+/// Sends the command's request. As in RabbitMQ, `join_cluster` also works on a running node: the
+/// tool stops the node, lets it join, and starts it again.
+async fn send_command(invocation: &Invocation, node: &NodeProcess) -> CallResult {
     let deadline = Instant::now() + invocation.timeout;
     let send = async |request: &Request| {
-        repeat(
-            invocation,
-            &reached.address,
-            Some(reached),
-            request,
-            deadline,
-        )
-        .await
+        call_until_ready(invocation, &node.address, Some(node), request, deadline).await
     };
-    // As in RabbitMQ, a running node can join too: the tool stops it, lets it join, and starts it
-    // again.
-    match send(invocation.request()).await {
-        Err(Failure {
-            kind: Cause::Usage, ..
-        }) if invocation.is("join_cluster") => {}
-        done => return done,
+
+    let result = send(invocation.request()).await;
+    let is_usage_error = matches!(&result, Err(failure) if failure.kind == Cause::Usage);
+    let must_stop_first = is_usage_error && invocation.is("join_cluster");
+    if !must_stop_first {
+        return result;
     }
+
     send(&Request::new("stop_app")).await?;
-    let joined = send(invocation.request()).await;
+    let join_result = send(invocation.request()).await;
     send(&Request::new("start_app")).await?;
-    joined
+    join_result
 }
 
-/// Repeats the request while the node is starting, and while a process that was `reached` before is
-/// restarting.
-async fn repeat(
+/// Sends the request, and repeats it until the `deadline` while the node is starting. If the node
+/// has answered before as `known_process`, also repeats it while the node is unreachable, because
+/// that process is restarting.
+async fn call_until_ready(
     invocation: &Invocation,
     address: &str,
-    reached: Option<&Reached>,
+    known_process: Option<&NodeProcess>,
     request: &Request,
     deadline: Instant,
-) -> Parsed {
+) -> CallResult {
     loop {
         let answer = timeout_at(deadline, call(invocation, address, request, &mut None)).await;
-        let answer = answer.map_err(|_| Failure::timed_out())?;
-        match (answer.as_ref().map_err(|failure| failure.kind), reached) {
-            (Err(Cause::Unreachable), Some(reached))
-                if reached.is_here && !reached.process.is_here() =>
-            {
-                return Err(Failure::new(
-                    Cause::Unavailable,
-                    "the node's process has ended; see its log",
-                ));
-            }
-            (Err(Cause::Unreachable), Some(_)) | (Err(Cause::Temporary), _)
-                if Instant::now() + PAUSE < deadline => {}
-            _ => return answer,
+        let failure = match answer {
+            Ok(Ok(rows)) => return Ok(rows),
+            Ok(Err(failure)) => failure,
+            Err(_elapsed) => return Err(Failure::timed_out()),
+        };
+
+        let is_unreachable = failure.kind == Cause::Unreachable;
+        if is_unreachable && known_process.is_some_and(NodeProcess::has_ended) {
+            let text = "the node's process has ended; see its log";
+            return Err(Failure::new(Cause::Unavailable, text));
+        }
+
+        let is_restarting = is_unreachable && known_process.is_some();
+        let may_succeed_later = is_restarting || failure.kind == Cause::Temporary;
+        if !may_succeed_later || Instant::now() + PAUSE >= deadline {
+            return Err(failure);
         }
         sleep(PAUSE).await;
     }

@@ -24,12 +24,23 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// How often a backup to a file is tried while it finds damage that cannot be repaired.
 const ATTEMPTS_MAX: u32 = 5;
 
-struct Failed {
+/// What a backup is written to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Destination {
+    /// A file that the tool has created, and can empty to start again.
+    TemporaryFile,
+    /// Standard output, a pipe or a device.
+    Stream,
+}
+
+/// Why one attempt at a backup has failed.
+struct AttemptFailure {
     failure: Failure,
+    /// Whether a queue has lost its backup snapshot, in which case another attempt may succeed.
     is_snapshot_lost: bool,
 }
 
-impl From<Failure> for Failed {
+impl From<Failure> for AttemptFailure {
     fn from(failure: Failure) -> Self {
         Self {
             failure,
@@ -39,62 +50,73 @@ impl From<Failure> for Failed {
 }
 
 impl Job<'_> {
-    /// Writes a backup to `out`. Returns what it holds. With `is_own_file`, it starts again if a
-    /// backup snapshot is lost. All queues are copied again then, because a message may have moved
-    /// from that queue to one that was copied already.
+    /// Writes a backup to `out`, and returns a summary of its contents.
+    ///
+    /// A backup to a temporary file starts again if a backup snapshot is lost. All queues are
+    /// copied again then, because a message may have moved from that queue to one that was copied
+    /// already.
     pub(super) async fn download(
         &self,
         mut out: &File,
-        is_own_file: bool,
+        destination: Destination,
     ) -> Result<String, Failure> {
+        let is_temporary_file = destination == Destination::TemporaryFile;
         let mut nodes = Nodes::open(self.invocation, self.invocation.request()).await?;
         let mut attempts = 0;
         loop {
             let backup = RefCell::new(Backup::new(rand::random(), PART_BYTES, WIDTH));
-            let other = nodes.fork();
-            let copied = tokio::select! {
-                copied = self.copy(&backup, &mut nodes, out) => copied,
-                failure = renew(&backup, other) => Err(failure.into()),
-                // The process would wait for a write to a full pipe, so there a signal ends it at
-                // once.
-                Ok(()) = terminated(), if is_own_file => Err(self.unwritable(&io::ErrorKind::Interrupted.into()).into()),
+            let nodes_for_renewal = nodes.fork();
+            let result = tokio::select! {
+                result = self.copy(&backup, &mut nodes, out) => result,
+                failure = renew_snapshots(&backup, nodes_for_renewal) => Err(failure.into()),
+                // With a stream, the signal is not caught and ends the process at once. Otherwise
+                // the process would wait for a write to a full pipe.
+                Ok(()) = terminated(), if is_temporary_file => {
+                    Err(self.write_failure(&io::ErrorKind::Interrupted.into()).into())
+                }
             };
-            let Err(failed) = copied else {
-                return copied.map_err(|failed| failed.failure);
+            let attempt = match result {
+                Ok(summary) => return Ok(summary),
+                Err(attempt) => attempt,
             };
-            tell_all(&backup, Step::Release, &mut nodes).await;
+
+            send_to_all_queues(&backup, Step::Release, &mut nodes).await;
             attempts += 1;
-            if !(failed.is_snapshot_lost && is_own_file && attempts < ATTEMPTS_MAX) {
-                return Err(failed.failure);
+            let can_retry = attempt.is_snapshot_lost && is_temporary_file;
+            if !can_retry || attempts >= ATTEMPTS_MAX {
+                return Err(attempt.failure);
             }
-            out.set_len(0)
-                .and_then(|()| out.rewind())
-                .map_err(|error| self.unwritable(&error))?;
+            out.set_len(0).map_err(|error| self.write_failure(&error))?;
+            out.rewind().map_err(|error| self.write_failure(&error))?;
         }
     }
 
+    /// Makes one attempt at a backup: performs the actions of `backup` until it ends, and writes
+    /// the resulting records to `out`. Returns a summary of the contents.
     async fn copy(
         &self,
         backup: &RefCell<Backup>,
         nodes: &mut Nodes<'_>,
         out: &File,
-    ) -> Result<String, Failed> {
+    ) -> Result<String, AttemptFailure> {
         let mut writer = out
             .try_clone()
             .and_then(Writer::new)
-            .map_err(|error| self.unwritable(&error))?;
+            .map_err(|error| self.write_failure(&error))?;
         let mut progress = self.progress("Copying");
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut header = Header::default();
+        // By group id: each listed queue, and its position in the file's header.
         let mut queues = BTreeMap::new();
         let mut positions = BTreeMap::new();
+
         loop {
             let action = backup.borrow_mut().next_action();
             let mut records = Vec::new();
             match &action {
                 Action::List => {
                     let (groups, record): (Vec<u64>, _) =
-                        nodes.call(item(&BackupCall::List)).await?;
+                        nodes.call(encode_call(&BackupCall::List)).await?;
                     let Some(Kind::Header(listed)) = decode(&record) else {
                         return Err(not_understood().into());
                     };
@@ -117,26 +139,26 @@ impl Job<'_> {
                     records.push(encode(Kind::Header(std::mem::take(&mut header))));
                 }
                 Action::Ask(ask) => {
-                    let (reply, part) = nodes.call(item(&BackupCall::Ask(ask.clone()))).await?;
-                    let outcome = backup.borrow_mut().on_reply(
-                        ask,
-                        &reply,
-                        began.elapsed().as_millis() as u64,
-                    );
+                    let (reply, part) = nodes
+                        .call(encode_call(&BackupCall::Ask(ask.clone())))
+                        .await?;
+                    let elapsed_ms = started_at.elapsed().as_millis() as u64;
+                    let outcome = backup.borrow_mut().on_reply(ask, &reply, elapsed_ms);
                     match outcome {
                         Ok(Outcome::Progress) => {}
                         Ok(Outcome::Waiting) => sleep(PAUSE).await,
-                        Ok(Outcome::Stuck) => nodes.move_on(),
+                        Ok(Outcome::Stuck) => nodes.switch_to_next(),
                         Ok(Outcome::Part { group, is_first }) => {
-                            records
-                                .extend(is_first.then(|| encode(Kind::Queue(positions[&group]))));
+                            if is_first {
+                                records.push(encode(Kind::Queue(positions[&group])));
+                            }
                             records.push(part);
                         }
                         Err(error @ (Error::SnapshotLost(group) | Error::Stalled(group))) => {
                             let kind = Cause::Temporary;
                             let text = format!("{} {error}", queues[&group]);
                             let is_snapshot_lost = matches!(error, Error::SnapshotLost(_));
-                            return Err(Failed {
+                            return Err(AttemptFailure {
                                 failure: Failure { kind, text },
                                 is_snapshot_lost,
                             });
@@ -145,18 +167,13 @@ impl Job<'_> {
                 }
                 Action::End => records.push(encode(Kind::End(End {}))),
             }
+
             for record in records {
-                if !decode(&record).is_some_and(|kind| progress.count(&kind)) {
-                    return Err(not_understood().into());
-                }
-                // On another thread, so that the snapshots are renewed while a pipe is full.
-                let written =
-                    tokio::task::spawn_blocking(move || writer.write(&record).map(|()| writer))
-                        .await;
-                writer = written
-                    .map_err(io::Error::other)
-                    .flatten()
-                    .map_err(|error| self.unwritable(&error))?;
+                let kind = decode(&record).ok_or_else(not_understood)?;
+                progress.count(&kind).map_err(|_| not_understood())?;
+                writer = write_on_other_thread(writer, record)
+                    .await
+                    .map_err(|error| self.write_failure(&error))?;
             }
             if action == Action::End {
                 return Ok(progress.summary());
@@ -165,36 +182,55 @@ impl Job<'_> {
     }
 }
 
-/// Renews the snapshots until a node refuses that.
-async fn renew(backup: &RefCell<Backup>, mut nodes: Nodes<'_>) -> Failure {
+/// Writes a record, and hands the writer back. The write runs on another thread, so that the
+/// snapshots are still renewed while a pipe is full.
+async fn write_on_other_thread(
+    mut writer: Writer<File>,
+    record: Bytes,
+) -> io::Result<Writer<File>> {
+    let write = tokio::task::spawn_blocking(move || {
+        writer.write(&record)?;
+        Ok(writer)
+    });
+    write.await.map_err(io::Error::other)?
+}
+
+/// Periodically renews the backup snapshots, which would expire otherwise. Only returns if a node
+/// refuses that.
+async fn renew_snapshots(backup: &RefCell<Backup>, mut nodes: Nodes<'_>) -> Failure {
     loop {
         sleep(Duration::from_millis(RENEW_MS)).await;
-        if let Some(refusal) = tell_all(backup, Step::Renew, &mut nodes).await {
+        if let Some(refusal) = send_to_all_queues(backup, Step::Renew, &mut nodes).await {
             return refusal;
         }
     }
 }
 
-/// Sends a step once to all nodes, and leaves a node that does not reach all queues that the step
-/// names. Returns the node's refusal.
-async fn tell_all(backup: &RefCell<Backup>, step: Step, nodes: &mut Nodes<'_>) -> Option<Failure> {
+/// Sends a step once to all queues of the backup, through the current node. Switches to the next
+/// node if this one does not reach them all. Returns the node's refusal, if it refuses.
+async fn send_to_all_queues(
+    backup: &RefCell<Backup>,
+    step: Step,
+    nodes: &mut Nodes<'_>,
+) -> Option<Failure> {
     let ask = backup.borrow().ask_all(step);
-    let asked = ask.groups.len();
-    // The call itself must not move on at the same moment, or a node would be skipped.
-    match timeout(
-        ANSWER_TIMEOUT - PAUSE,
-        nodes.call::<Reply>(item(&BackupCall::Ask(ask))),
-    )
-    .await
-    {
+    let queue_count = ask.groups.len();
+    // Time out just before the call does. If both switched nodes, one would be skipped.
+    let time_limit = ANSWER_TIMEOUT - PAUSE;
+    let call = nodes.call::<Reply>(encode_call(&BackupCall::Ask(ask)));
+    let has_reached_all = match timeout(time_limit, call).await {
+        Ok(Ok((reply, _))) => reply.answers.len() + reply.deleted.len() >= queue_count,
         Ok(Err(refusal)) => return Some(refusal),
-        Ok(Ok((reply, _))) if reply.answers.len() + reply.deleted.len() >= asked => {}
-        _ => nodes.move_on(),
+        Err(_elapsed) => false,
+    };
+
+    if !has_reached_all {
+        nodes.switch_to_next();
     }
     None
 }
 
-fn item(call: &BackupCall) -> Bytes {
+fn encode_call(call: &BackupCall) -> Bytes {
     serde_json::to_vec(call)
         .expect("a call has only numbers and names")
         .into()

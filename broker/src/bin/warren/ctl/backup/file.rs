@@ -25,23 +25,25 @@ pub(super) enum Error {
     #[error("cannot be read: {0}")]
     Io(#[from] io::Error),
     #[error("is not a backup")]
-    Foreign,
+    NotABackup,
     #[error("has format version {0}, but this build reads only version {VERSION}")]
     Version(u32),
     #[error("has records of format version {0}, which only the warrenctl of a newer release reads")]
-    Newer(u32),
+    NewerRecords(u32),
     #[error("is cut short: it ends after {0} bytes, before its end mark")]
-    Cut(u64),
+    Truncated(u64),
     #[error("is damaged in the record at byte {0}")]
     Damaged(u64),
 }
 
+/// Writes the frames of a backup file.
 pub(super) struct Writer<W> {
     out: W,
     checksum: Hasher,
 }
 
 impl<W: Write> Writer<W> {
+    /// Begins the file with its magic number and version.
     pub(super) fn new(mut out: W) -> io::Result<Self> {
         out.write_all(&MAGIC)?;
         out.write_all(&VERSION.to_le_bytes())?;
@@ -49,6 +51,7 @@ impl<W: Write> Writer<W> {
         Ok(Self { out, checksum })
     }
 
+    /// Appends a frame with an encoded record.
     pub(super) fn write(&mut self, record: &[u8]) -> io::Result<()> {
         let len = u32::try_from(record.len()).map_err(io::Error::other)?;
         self.checksum.update(record);
@@ -59,6 +62,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
+/// Reads and checks the frames of a backup file.
 pub(super) struct Reader<R> {
     input: R,
     checksum: Hasher,
@@ -67,31 +71,33 @@ pub(super) struct Reader<R> {
 }
 
 impl<R: Read> Reader<R> {
+    /// Reads and checks the file's magic number and version.
     pub(super) fn new(input: R) -> Result<Self, Error> {
         let mut reader = Self {
             input,
             checksum: Hasher::new(),
             position: 0,
         };
-        if reader.bytes(MAGIC.len() as u32)? != MAGIC {
-            return Err(Error::Foreign);
+        if reader.read_bytes(MAGIC.len() as u32)? != MAGIC {
+            return Err(Error::NotABackup);
         }
-        match reader.number()? {
+        match reader.read_u32()? {
             VERSION => Ok(reader),
             other => Err(Error::Version(other)),
         }
     }
 
-    /// The next record, decoded and as it is stored. Must not be called after the end mark.
+    /// Reads the next record, and returns it both decoded and encoded. Must not be called after the
+    /// end mark.
     pub(super) fn read(&mut self) -> Result<(Kind, Bytes), Error> {
         let start = self.position;
-        let len = self.number()?;
-        let inverted = self.number()?;
-        let checksum = self.number()?;
+        let len = self.read_u32()?;
+        let inverted = self.read_u32()?;
+        let checksum = self.read_u32()?;
         if len != !inverted {
             return Err(Error::Damaged(start));
         }
-        let record = Bytes::from(self.bytes(len)?);
+        let record = Bytes::from(self.read_bytes(len)?);
         self.checksum.update(&record);
         if self.checksum.clone().finalize() != checksum {
             return Err(Error::Damaged(start));
@@ -100,34 +106,41 @@ impl<R: Read> Reader<R> {
         if let Kind::Header(header) = &kind
             && header.version > cluster_port::versions().supported().into()
         {
-            return Err(Error::Newer(header.version));
+            return Err(Error::NewerRecords(header.version));
         }
-        if matches!(kind, Kind::End(_)) && self.input.read(&mut [0])? > 0 {
-            return Err(Error::Damaged(self.position));
+        if matches!(kind, Kind::End(_)) {
+            let trailing_bytes = self.input.read(&mut [0])?;
+            if trailing_bytes > 0 {
+                return Err(Error::Damaged(self.position));
+            }
         }
         Ok((kind, record))
     }
 
-    fn number(&mut self) -> Result<u32, Error> {
-        let bytes = self.bytes(4)?.try_into().expect("four bytes were read");
+    fn read_u32(&mut self) -> Result<u32, Error> {
+        let bytes = self
+            .read_bytes(4)?
+            .try_into()
+            .expect("four bytes were read");
         Ok(u32::from_le_bytes(bytes))
     }
 
-    fn bytes(&mut self, len: u32) -> Result<Vec<u8>, Error> {
-        // The buffer grows with what the file really has.
+    /// Reads exactly `len` bytes.
+    fn read_bytes(&mut self, len: u32) -> Result<Vec<u8>, Error> {
+        // A damaged `len` must not cause a huge allocation, so the buffer grows as data arrives.
         let mut bytes = Vec::new();
-        self.position += self
-            .input
-            .by_ref()
-            .take(len.into())
-            .read_to_end(&mut bytes)? as u64;
-        match bytes.len() == len as usize {
-            true => Ok(bytes),
-            false => Err(Error::Cut(self.position)),
+        let mut limited_input = self.input.by_ref().take(len.into());
+        limited_input.read_to_end(&mut bytes)?;
+        self.position += bytes.len() as u64;
+
+        if bytes.len() != len as usize {
+            return Err(Error::Truncated(self.position));
         }
+        Ok(bytes)
     }
 }
 
+/// Decodes a record; `None` if it is invalid or of an unknown kind.
 pub(super) fn decode(record: &Bytes) -> Option<Kind> {
     Record::decode(record.clone()).ok()?.kind
 }

@@ -20,17 +20,19 @@ pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(2 * RENEW_MS);
 /// The pause before the next node is tried, about as long as an election.
 const PAUSE: Duration = Duration::from_millis(200);
 
+/// The nodes of one cluster, and a connection to one of them.
 pub(super) struct Nodes<'a> {
     invocation: &'a Invocation,
+    /// The request with which each connection begins.
     request: &'a Request,
-    /// Empty until a node has named it.
+    /// The cluster's id; empty until the first node has answered.
     cluster_id: String,
-    /// The first is the one in use.
+    /// The addresses of all known nodes. The first is that of the node in use.
     addresses: VecDeque<String>,
     connection: Option<AdminRows>,
-    /// The time for an attempt. It doubles when it passes, for large messages on slow links, and
-    /// shrinks with each answer.
-    limit: Duration,
+    /// The time limit for one attempt. It doubles after a timeout, for large messages on slow
+    /// links, and shrinks with each answer.
+    attempt_timeout: Duration,
 }
 
 impl<'a> Nodes<'a> {
@@ -47,7 +49,7 @@ impl<'a> Nodes<'a> {
                 cluster_id: String::new(),
                 addresses,
                 connection: None,
-                limit: ANSWER_TIMEOUT,
+                attempt_timeout: ANSWER_TIMEOUT,
             };
             nodes.connection = Some(nodes.connect().await?);
             Ok(nodes)
@@ -57,7 +59,7 @@ impl<'a> Nodes<'a> {
             .map_err(|_| Failure::timed_out())?
     }
 
-    /// Another connection to the same cluster.
+    /// Returns a second client for the same cluster, which opens its own connection when needed.
     pub(super) fn fork(&self) -> Self {
         Self {
             cluster_id: self.cluster_id.clone(),
@@ -67,6 +69,8 @@ impl<'a> Nodes<'a> {
         }
     }
 
+    /// Connects to the node in use, checks that it belongs to the same cluster as the earlier ones,
+    /// and learns the addresses of the other nodes from it.
     async fn connect(&mut self) -> Result<AdminRows, Failure> {
         let mut connection = connect(self.invocation, &self.addresses[0], self.request).await?;
         let AdminItem::Row(row) = receive(&mut connection).await? else {
@@ -86,7 +90,8 @@ impl<'a> Nodes<'a> {
         Ok(connection)
     }
 
-    pub(super) fn move_on(&mut self) {
+    /// Closes the connection, so that the next call goes to the next node.
+    pub(super) fn switch_to_next(&mut self) {
         self.connection = None;
         self.addresses.rotate_left(1);
     }
@@ -97,63 +102,63 @@ impl<'a> Nodes<'a> {
         &mut self,
         item: Bytes,
     ) -> Result<(T, Bytes), Failure> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let patience = Duration::from_millis(PATIENCE_MS);
-        // A node's own reason says more than that another one is down.
-        let mut reason = None;
+        // Why a node was unavailable, in its own words. That tells the operator more than the news
+        // that another node is down.
+        let mut node_reason = None;
         loop {
-            let failure = match timeout(
-                self.limit.min(self.invocation.timeout),
-                self.attempt(item.clone()),
-            )
-            .await
-            {
-                Ok(Err(Failure {
-                    kind: Cause::Unavailable,
-                    text,
-                })) => reason.insert(text).clone(),
-                Ok(Err(Failure {
-                    kind: Cause::Unreachable,
-                    text: why,
-                })) => format!("no node can be reached: {why}"),
-                Ok(ended) => return ended,
-                Err(_) => {
-                    self.limit = self.limit.saturating_mul(2).min(self.invocation.timeout);
-                    "no node completes the step in time: the cluster or the queue may lack a majority".to_owned()
+            let time_limit = self.attempt_timeout.min(self.invocation.timeout);
+            let last_reason = match timeout(time_limit, self.attempt(item.clone())).await {
+                Ok(Err(failure)) if failure.kind == Cause::Unavailable => {
+                    node_reason = Some(failure.text.clone());
+                    failure.text
+                }
+                Ok(Err(failure)) if failure.kind == Cause::Unreachable => {
+                    format!("no node can be reached: {}", failure.text)
+                }
+                Ok(answer_or_refusal) => return answer_or_refusal,
+                Err(_elapsed) => {
+                    let doubled = self.attempt_timeout.saturating_mul(2);
+                    self.attempt_timeout = doubled.min(self.invocation.timeout);
+                    "no node completes the step in time: the cluster or the queue may lack a \
+                     majority"
+                        .to_owned()
                 }
             };
-            self.move_on();
-            if began.elapsed() >= self.invocation.timeout
-                || reason.is_some() && began.elapsed() >= patience
-            {
-                return Err(Failure {
-                    kind: Cause::Temporary,
-                    text: reason.unwrap_or(failure),
-                });
+            self.switch_to_next();
+
+            let elapsed = started_at.elapsed();
+            let is_unavailable_too_long = node_reason.is_some() && elapsed >= patience;
+            if elapsed >= self.invocation.timeout || is_unavailable_too_long {
+                let reason = node_reason.unwrap_or(last_reason);
+                return Err(Failure::new(Cause::Temporary, reason));
             }
             sleep(PAUSE).await;
         }
     }
 
-    /// Like [`Nodes::call`], for an item that may take long and should not run on two nodes at
-    /// once.
+    /// Sends an item that may take long and should not run on two nodes at once. Unlike
+    /// [`Nodes::call`], gives one node the command's whole timeout to answer.
     pub(super) async fn call_slow<T: DeserializeOwned>(
         &mut self,
         item: Bytes,
     ) -> Result<(T, Bytes), Failure> {
-        self.limit = self.invocation.timeout;
+        self.attempt_timeout = self.invocation.timeout;
         let answer = self.call(item).await;
-        self.limit = ANSWER_TIMEOUT;
+        self.attempt_timeout = ANSWER_TIMEOUT;
         answer
     }
 
+    /// Sends an item once, to the node in use. The answer is a line of JSON, followed by a record.
+    ///
     /// If this fails or is cancelled, the connection is dropped, so that no answer is taken for
     /// that of a later item.
     async fn attempt<T: DeserializeOwned>(&mut self, item: Bytes) -> Result<(T, Bytes), Failure> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            // From here, an address may lead to something else than the node, which then refuses
-            // the call.
+            // On the tool's machine, a node's address may lead to something else, which refuses the
+            // call. So any failure counts as an unreachable node.
             None => self
                 .connect()
                 .await
@@ -169,7 +174,7 @@ impl<'a> Nodes<'a> {
             .ok_or_else(not_understood)?;
         let answer = serde_json::from_slice(&data[..end]).map_err(|_| not_understood())?;
         self.connection = Some(connection);
-        self.limit = ANSWER_TIMEOUT.max(self.limit - self.limit / 8);
+        self.attempt_timeout = ANSWER_TIMEOUT.max(self.attempt_timeout - self.attempt_timeout / 8);
         Ok((answer, data.slice(end + 1..)))
     }
 }

@@ -4,30 +4,35 @@ use std::fs::File;
 use std::io::Seek as _;
 use std::path::Path;
 
+use bytes::Bytes;
 use warren_admin_api::{Cause, Failure, PreparedRow, Request, RestoreCall};
 use warren_broker::process::terminated;
+use warren_cluster::GroupId;
 use warren_proto::backup::{Part, Queue, record::Kind};
 
 use super::file::{self, Reader, encode};
 use super::nodes::Nodes;
 use super::{Job, not_understood, open, rereadable, summary};
 
-/// The bits of a restore's id that are those of its backup's time, so that it is not resumed with
-/// another file.
+/// The low bits of a restore's id. They repeat those of the backup's time, so that the restore
+/// cannot be resumed with another file.
 const BACKUP_BITS: u64 = (1 << 24) - 1;
 
 /// A queue that is being restored.
 struct Target {
     queue: Queue,
-    group: u64,
-    /// How many of its messages were sent, and how many of these are known to be committed.
+    group: GroupId,
+    /// How many of the queue's messages were sent to the cluster.
     sent: u64,
+    /// How many of the sent messages are known to be committed.
     restored: u64,
-    /// How many records these are: a stream has many messages in one.
+    /// How many records hold the sent messages. A stream has many messages in one record.
     records: u64,
 }
 
 impl Job<'_> {
+    /// Verifies the backup at `path`, or else on standard input, and then sends it to the cluster.
+    /// Returns the text for the operator.
     pub(super) async fn restore(
         &self,
         path: Option<&Path>,
@@ -35,99 +40,61 @@ impl Job<'_> {
     ) -> Result<String, Failure> {
         let mut input = open(path)
             .and_then(rereadable)
-            .map_err(|error| self.unusable(error))?;
+            .map_err(|error| self.read_failure(error))?;
         self.verify(&input)?;
-        input.rewind().map_err(|error| self.unusable(error))?;
-        let mut reader = Reader::new(input).map_err(|error| self.unusable(error))?;
-        let (Kind::Header(header), record) = reader.read().map_err(|error| self.unusable(error))?
+        input.rewind().map_err(|error| self.read_failure(error))?;
+        let mut reader = Reader::new(input).map_err(|error| self.read_failure(error))?;
+        let (Kind::Header(header), record) =
+            reader.read().map_err(|error| self.read_failure(error))?
         else {
-            return Err(self.unusable(file::Error::Foreign));
+            return Err(self.read_failure(file::Error::NotABackup));
         };
-        let id = if call.resumes {
-            call.id
-        } else {
-            rand::random()
-        };
-        let id = id & !BACKUP_BITS | header.time_ms & BACKUP_BITS;
-        if call.resumes && id != call.id {
+
+        let id = self.restore_id(call, header.time_ms)?;
+        let call_with_id = RestoreCall { id, ..call.clone() };
+        let request = Request::new("restore").with("what", serde_json::json!(call_with_id));
+        let mut nodes = Nodes::open(self.invocation, &request).await?;
+        let row = send_header(&mut nodes, record).await?;
+
+        let mut targets = Vec::new();
+        for (mut queue, group) in header.queues.into_iter().zip(row.groups) {
+            if let Some(new_name) = &call.new_name {
+                queue.name = new_name.clone();
+            }
+            targets.push(group.map(|group| Target::new(queue, group)));
+        }
+        let result = or_interrupted(self.upload(reader, &mut nodes, &mut targets)).await;
+        let targets: Vec<Target> = targets.into_iter().flatten().collect();
+
+        if let Err(mut failure) = result {
+            failure.text = incomplete_report(&failure.text, row.notes, &targets, &call_with_id);
+            return Err(failure);
+        }
+        let messages = targets.iter().map(|target| target.restored).sum();
+        let text = format!("Restored {}", summary(messages, targets.len() as u64));
+        Ok(self.invocation.done(&row.notes, &text))
+    }
+
+    /// Chooses the id of a new restore, or checks that the id to resume belongs to the backup that
+    /// was made at `backup_time_ms`.
+    fn restore_id(&self, call: &RestoreCall, backup_time_ms: u64) -> Result<u64, Failure> {
+        let backup_bits = backup_time_ms & BACKUP_BITS;
+        if !call.resumes {
+            return Ok((rand::random::<u64>() & !BACKUP_BITS) | backup_bits);
+        }
+
+        if (call.id & BACKUP_BITS) != backup_bits {
             let text = format!(
                 "{} is not the number of a restore of {}. Nothing was changed",
                 call.id, self.name
             );
-            return Err(Failure {
-                kind: Cause::Invalid,
-                text,
-            });
+            return Err(Failure::new(Cause::Invalid, text));
         }
-        let request = Request::new("restore").with(
-            "what",
-            serde_json::json!(RestoreCall { id, ..call.clone() }),
-        );
-        let mut nodes = Nodes::open(self.invocation, &request).await?;
-        let (row, _): (PreparedRow, _) = or_interrupted(nodes.call_slow(record)).await.map_err(
-            |Failure { kind, mut text }| {
-                if kind != Cause::Invalid {
-                    text += ".\n\
-                     This command has restored no message, but may have imported definitions. To \
-                     go on, repeat it";
-                }
-                Failure { kind, text }
-            },
-        )?;
-        let target = |(queue, group): (Queue, Option<u64>)| {
-            let queue = Queue {
-                name: call.new_name.clone().unwrap_or(queue.name),
-                ..queue
-            };
-            Some(Target {
-                queue,
-                group: group?,
-                sent: 0,
-                restored: 0,
-                records: 0,
-            })
-        };
-        let mut targets: Vec<_> = header
-            .queues
-            .into_iter()
-            .zip(row.groups)
-            .map(target)
-            .collect();
-        let uploaded = or_interrupted(self.upload(reader, &mut nodes, &mut targets)).await;
-        let targets: Vec<Target> = targets.into_iter().flatten().collect();
-        if let Err(Failure { kind, text: why }) = uploaded {
-            let mut lines = vec![format!(
-                "{why}.\nThe restore is incomplete. The definitions are imported."
-            )];
-            lines.extend(row.notes);
-            lines.extend(
-                targets
-                    .iter()
-                    .filter(|target| target.queue.messages > 0)
-                    .map(Target::account),
-            );
-            lines.extend(
-                call.resumes
-                    .then(|| "Queues also keep what earlier attempts have restored.".to_owned()),
-            );
-            lines.push(format!(
-                "To go on without duplicates, repeat the command with --resume {id}"
-            ));
-            return Err(Failure {
-                kind,
-                text: lines.join("\n"),
-            });
-        }
-        let restored = summary(
-            targets.iter().map(|target| target.restored).sum(),
-            targets.len() as u64,
-        );
-        Ok(self
-            .invocation
-            .done(&row.notes, &format!("Restored {restored}")))
+        Ok(call.id)
     }
 
-    /// `targets` are at their positions in the header.
+    /// Sends the messages of the backup to the cluster. `targets` has an item for each queue of the
+    /// header, in the same order; it is `None` for a queue that is not restored.
     async fn upload(
         &self,
         mut reader: Reader<File>,
@@ -135,44 +102,55 @@ impl Job<'_> {
         targets: &mut [Option<Target>],
     ) -> Result<(), Failure> {
         let bar = self.progress("Restoring").bar;
-        bar.set_length(
-            targets
-                .iter()
-                .flatten()
-                .map(|target| target.queue.messages)
-                .fold(0, u64::saturating_add),
-        );
+        let counts = targets.iter().flatten().map(|target| target.queue.messages);
+        bar.set_length(counts.fold(0, u64::saturating_add));
+
         let mut position = 0;
         loop {
-            match reader.read().map_err(|error| self.unusable(error))?.0 {
+            let (kind, _) = reader.read().map_err(|error| self.read_failure(error))?;
+            match kind {
                 Kind::Queue(next) => position = next as usize,
                 Kind::Part(part) => {
-                    let target = targets.get_mut(position).ok_or_else(not_understood)?;
-                    let Some(target) = target.as_mut().filter(|_| !part.messages.is_empty()) else {
+                    let Some(target) = targets.get_mut(position).ok_or_else(not_understood)? else {
                         continue;
                     };
+                    if part.messages.is_empty() {
+                        continue;
+                    }
+
                     let first = target.records;
                     target.sent += part.count();
                     target.records = first + part.messages.len() as u64;
-                    nodes
-                        .call::<()>(encode(Kind::Part(Part {
-                            group: target.group,
-                            first,
-                            ..part
-                        })))
-                        .await?;
+                    let record = encode(Kind::Part(Part {
+                        group: target.group,
+                        first,
+                        ..part
+                    }));
+                    nodes.call::<()>(record).await?;
+
                     bar.inc(target.sent - target.restored);
                     target.restored = target.sent;
                 }
                 Kind::End(_) => return Ok(()),
-                Kind::Header(_) => return Err(self.unusable(file::Error::Foreign)),
+                Kind::Header(_) => return Err(self.read_failure(file::Error::NotABackup)),
             }
         }
     }
 }
 
 impl Target {
-    fn account(&self) -> String {
+    fn new(queue: Queue, group: GroupId) -> Self {
+        Self {
+            queue,
+            group,
+            sent: 0,
+            restored: 0,
+            records: 0,
+        }
+    }
+
+    /// A line for the operator that says how many of the queue's messages are restored.
+    fn progress_line(&self) -> String {
         let line = format!(
             "  {}: {} of {} messages restored",
             self.queue, self.restored, self.queue.messages
@@ -184,7 +162,49 @@ impl Target {
     }
 }
 
-/// Also fails after a signal.
+/// Sends the backup's header record, upon which the cluster imports the definitions and prepares
+/// the queues.
+async fn send_header(nodes: &mut Nodes<'_>, record: Bytes) -> Result<PreparedRow, Failure> {
+    match or_interrupted(nodes.call_slow(record)).await {
+        Ok((row, _)) => Ok(row),
+        Err(mut failure) => {
+            if failure.kind != Cause::Invalid {
+                failure.text += ".\n\
+                    This command has restored no message, but may have imported definitions. To \
+                    go on, repeat it";
+            }
+            Err(failure)
+        }
+    }
+}
+
+/// Tells the operator why a restore has failed, how far it has come, and how to resume it.
+fn incomplete_report(
+    reason: &str,
+    notes: Vec<String>,
+    targets: &[Target],
+    call: &RestoreCall,
+) -> String {
+    let mut lines = vec![format!(
+        "{reason}.\nThe restore is incomplete. The definitions are imported."
+    )];
+    lines.extend(notes);
+    for target in targets {
+        if target.queue.messages > 0 {
+            lines.push(target.progress_line());
+        }
+    }
+    if call.resumes {
+        lines.push("Queues also keep what earlier attempts have restored.".to_owned());
+    }
+    lines.push(format!(
+        "To go on without duplicates, repeat the command with --resume {}",
+        call.id
+    ));
+    lines.join("\n")
+}
+
+/// Awaits `work`, but fails at once if SIGTERM or SIGINT arrives first.
 async fn or_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::select! {
         result = work => result,

@@ -1,9 +1,10 @@
 //! An AMQP 0-9-1 client with one channel. Bridges, migrations and the load generator speak to other
 //! brokers with it.
 //!
-//! It has no task of its own: its owner appends to the output, gives the [`Socket`] a turn, and
-//! takes the [`Event`]s. Per-message frames are parsed in place, without copying or reference
-//! counting. No server can make it panic, or hold more than a frame and a message.
+//! The client has no task of its own: its owner appends to the output, calls [`Socket::turn`] to
+//! write and read, and takes the [`Event`]s. Per-message frames are parsed in place, without
+//! copying or reference counting. No server can make the client panic, or hold more than a frame
+//! and a message.
 
 use std::io;
 use std::time::Duration;
@@ -28,6 +29,7 @@ pub const CHANNEL: u16 = 1;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
+/// Why a connection, its channel or one request has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{address} does not answer within {seconds} s")]
@@ -49,7 +51,8 @@ pub enum Error {
     Mechanisms(String),
     #[error("the server closed the connection: {0} {1}")]
     ConnectionClosed(u16, ShortStr),
-    /// The channel can be opened again.
+    /// The server has closed the channel, with this reply code and text. The connection is still
+    /// usable, and the channel can be opened again.
     #[error("the server closed the channel: {0} {1}")]
     ChannelClosed(u16, ShortStr),
     #[error("the server cancelled consumer {0}")]
@@ -59,13 +62,14 @@ pub enum Error {
 /// What a client asks for in the handshake, or has agreed on.
 #[derive(Clone, Copy, Default)]
 pub struct Tuning {
-    /// 0: no limit.
+    /// The highest channel number; 0 for no limit.
     pub channel_max: u16,
     pub frame_max: u32,
-    /// 0: no heartbeats.
+    /// The heartbeat interval in seconds; 0 for no heartbeats.
     pub heartbeat_s: u16,
 }
 
+/// Something that the server has sent, and that the connection's owner must handle.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Event {
     /// A `basic.ack` or a `basic.nack`.
@@ -74,7 +78,8 @@ pub enum Event {
         multiple: bool,
         is_ack: bool,
     },
-    /// The first bytes of a body that is not kept, if it has so many.
+    /// The first 16 bytes of a message's body. Only occurs if messages are not kept, and the body's
+    /// first frame is long enough.
     BodyStart([u8; 16]),
     /// [`Connection::message`] is complete.
     Message,
@@ -82,20 +87,23 @@ pub enum Event {
     Reply(Box<Method>),
 }
 
-/// A message that is delivered, got or returned.
+/// A message that the server has sent with `basic.deliver`, `basic.get-ok` or `basic.return`.
 #[derive(Default)]
 pub struct Message {
     pub tag: u64,
     pub redelivered: bool,
     /// The size of the body.
     pub size: u64,
-    /// These three are empty unless [`Connection::kept_bytes_max`] is set.
+    /// The method that has announced the message. A delivery's method is only decoded if
+    /// [`Connection::kept_bytes_max`] is set.
     pub method: Option<Method>,
+    /// The encoded properties; empty unless [`Connection::kept_bytes_max`] is set.
     pub properties: Bytes,
+    /// The body; empty unless [`Connection::kept_bytes_max`] is set and allows its size.
     pub body: Vec<u8>,
 }
 
-/// The next frame of a message.
+/// Which frame of a message the connection expects next.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Expected {
     Method,
@@ -103,11 +111,12 @@ enum Expected {
     Body { missing: u64 },
 }
 
+/// A client's connection to an AMQP 0-9-1 server, with its one channel.
 pub struct Connection {
     pub socket: Socket,
     pub server_properties: Table,
     /// The server's SASL mechanisms, until the login.
-    offered: String,
+    offered_mechanisms: String,
     pub tuning: Tuning,
     /// A call that is not answered within this time fails.
     pub call_timeout: Duration,
@@ -118,9 +127,10 @@ pub struct Connection {
     pub blocked: Option<ShortStr>,
     /// False while the server's `channel.flow` stops publishes.
     pub is_flowing: bool,
-    /// Is called with each method that sets one of those two.
+    /// The callback for each method that sets `blocked` or `is_flowing`.
     pub on_notice: fn(&mut Self, &Method),
-    /// With it, messages are kept, but for bodies that are larger than this.
+    /// If this is set, `message` gets each message's method and properties, and its body if that
+    /// has at most this many bytes. Otherwise they are skipped.
     pub kept_bytes_max: Option<u64>,
     /// The message that is arriving, or the last one.
     pub message: Message,
@@ -128,12 +138,13 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Sends nothing yet. `frame_max` holds until the server names a limit.
+    /// Creates a connection that has sent nothing yet. `frame_max` is the limit for frames until
+    /// the server names one.
     pub fn new(socket: Socket, frame_max: u32, call_timeout: Duration) -> Self {
         Self {
             socket,
             server_properties: Table::new(),
-            offered: String::new(),
+            offered_mechanisms: String::new(),
             tuning: Tuning {
                 frame_max,
                 ..Tuning::default()
@@ -163,7 +174,7 @@ impl Connection {
             return Err(Error::Unexpected(reply.name()));
         };
         self.server_properties = server_properties;
-        self.offered = String::from_utf8_lossy(&mechanisms).into();
+        self.offered_mechanisms = String::from_utf8_lossy(&mechanisms).into();
         Ok(())
     }
 
@@ -174,14 +185,17 @@ impl Connection {
         uri: &Uri,
         mechanisms: &[&str],
         properties: Table,
-        own: Tuning,
+        requested: Tuning,
     ) -> Result<()> {
-        let offered = std::mem::take(&mut self.offered);
+        let offered = std::mem::take(&mut self.offered_mechanisms);
         let mechanism = mechanisms
             .iter()
             .find(|wanted| offered.split(' ').any(|name| name == **wanted));
-        let mechanism = mechanism.ok_or(Error::Mechanisms(offered))?;
+        let Some(mechanism) = mechanism else {
+            return Err(Error::Mechanisms(offered));
+        };
         self.send(&methods::login(uri, mechanism, properties));
+
         let reply = self.reply().await?;
         let Method::ConnectionTune {
             channel_max,
@@ -191,32 +205,36 @@ impl Connection {
         else {
             return Err(Error::Unexpected(reply.name()));
         };
-        let offered = if frame_max == 0 {
+
+        // In both limits, 0 stands for no limit.
+        let server_frame_max = if frame_max == 0 {
             self.tuning.frame_max
         } else {
             frame_max
         };
-        let frame_max = offered.min(own.frame_max).max(FRAME_MIN_SIZE);
-        let channel_max = [channel_max, own.channel_max]
-            .into_iter()
-            .filter(|max| *max > 0)
-            .min()
-            .unwrap_or(0);
+        let frame_max = server_frame_max
+            .min(requested.frame_max)
+            .max(FRAME_MIN_SIZE);
+        let channel_max = match (channel_max, requested.channel_max) {
+            (0, only_limit) | (only_limit, 0) => only_limit,
+            (of_server, of_client) => of_server.min(of_client),
+        };
+
         self.tuning = Tuning {
             channel_max,
             frame_max,
-            ..own
+            ..requested
         };
         self.send(&Method::ConnectionTuneOk {
             channel_max,
             frame_max,
-            heartbeat: own.heartbeat_s,
+            heartbeat: requested.heartbeat_s,
         });
         Ok(())
     }
 
-    /// Sends and awaits the agreed heartbeats in the socket's turns. The server is given up after
-    /// two are missed.
+    /// Makes [`Socket::turn`] send the agreed heartbeats, and fail if the server is silent for two
+    /// heartbeat intervals.
     pub fn start_heartbeats(&mut self) {
         let time = Duration::from_secs(self.tuning.heartbeat_s.into());
         if !time.is_zero() {
@@ -225,20 +243,25 @@ impl Connection {
         }
     }
 
-    /// A text among the server's properties.
+    /// Returns the server's property called `name`, if it exists and is a text.
     pub fn server_property(&self, name: &str) -> Option<&str> {
         self.server_properties.get(name).and_then(Value::as_str)
     }
 
     /// Appends a method to the output: on the channel, unless it is one of the connection's.
     pub fn send(&mut self, method: &Method) {
-        let is_connections = method.id().0 == Method::ConnectionCloseOk {}.id().0;
-        self.is_channel_open |= matches!(method, Method::ChannelOpen {});
-        put_method(
-            &mut self.socket.output,
-            if is_connections { 0 } else { CHANNEL },
-            method,
-        );
+        if matches!(method, Method::ChannelOpen {}) {
+            self.is_channel_open = true;
+        }
+
+        let (class, _) = method.id();
+        let (connection_class, _) = Method::ConnectionCloseOk {}.id();
+        let channel = if class == connection_class {
+            0
+        } else {
+            CHANNEL
+        };
+        put_method(&mut self.socket.output, channel, method);
     }
 
     /// Sends a request and waits for its reply.
@@ -247,7 +270,7 @@ impl Connection {
         self.reply_to(request).await
     }
 
-    /// Waits for the reply to the oldest unanswered request.
+    /// Waits for the reply to `request`, which must be the oldest unanswered one.
     pub async fn reply_to(&mut self, request: &Method) -> Result<Method> {
         let reply = self.reply().await?;
         if reply.id() == methods::reply_id(request) {
@@ -291,11 +314,15 @@ impl Connection {
     pub async fn close(&mut self, reason: &'static str) -> Result<()> {
         self.send(&methods::close(reason));
         // Skip replies to earlier methods.
-        while !matches!(self.reply().await?, Method::ConnectionCloseOk {}) {}
-        Ok(())
+        loop {
+            let reply = self.reply().await?;
+            if matches!(reply, Method::ConnectionCloseOk {}) {
+                return Ok(());
+            }
+        }
     }
 
-    /// The next event in what the socket has read.
+    /// Parses the socket's input up to the next event; `None` if more input is needed.
     #[inline]
     pub fn next_event(&mut self) -> Result<Option<Event>> {
         while self.expected != (Expected::Body { missing: 0 }) {
@@ -306,24 +333,22 @@ impl Connection {
             self.socket.parsed += FRAME_OVERHEAD + payload.len();
             let message = &mut self.message;
             match (kind, self.expected) {
-                (Kind::Method, _) => match peek_tag(payload) {
-                    Some((id @ (ACK | NACK), tag, multiple)) => {
+                (Kind::Method, _) => match peek_tagged_method(payload) {
+                    Some(method) if matches!(method.id, ACK | NACK) => {
                         return Ok(Some(Event::Confirm {
-                            tag,
-                            multiple,
-                            is_ack: id == ACK,
+                            tag: method.tag,
+                            multiple: method.flag,
+                            is_ack: method.id == ACK,
                         }));
                     }
-                    Some((_, tag, redelivered)) if self.expected == Expected::Method => {
-                        message.tag = tag;
-                        message.redelivered = redelivered;
+                    Some(delivery) if self.expected == Expected::Method => {
+                        message.tag = delivery.tag;
+                        message.redelivered = delivery.flag;
                         self.expected = Expected::Header;
                         if self.kept_bytes_max.is_some() {
                             let unreadable = |error| Error::Delivery(consumer_tag(payload), error);
-                            message.method = Some(
-                                Method::decode(&Bytes::copy_from_slice(payload))
-                                    .map_err(unreadable)?,
-                            );
+                            let bytes = Bytes::copy_from_slice(payload);
+                            message.method = Some(Method::decode(&bytes).map_err(unreadable)?);
                         }
                     }
                     _ => {
@@ -333,6 +358,7 @@ impl Connection {
                     }
                 },
                 (Kind::Header, Expected::Header) => {
+                    // Skip the class and the weight. The body's size and the properties follow.
                     let mut rest = payload.get(4..).unwrap_or_default();
                     message.size = rest
                         .try_get_u64()
@@ -351,7 +377,7 @@ impl Connection {
                     };
                     match (self.kept_bytes_max, payload.first_chunk()) {
                         (Some(max), _) if message.size <= max => {
-                            message.body.extend_from_slice(payload)
+                            message.body.extend_from_slice(payload);
                         }
                         (None, Some(start)) if missing == message.size => {
                             return Ok(Some(Event::BodyStart(*start)));
@@ -378,7 +404,8 @@ impl Connection {
                 reply_text,
                 ..
             } => {
-                if !std::mem::replace(&mut self.is_closed, true) {
+                if !self.is_closed {
+                    self.is_closed = true;
                     self.send(&Method::ConnectionCloseOk {});
                 }
                 return Err(Error::ConnectionClosed(reply_code, reply_text));
@@ -388,7 +415,8 @@ impl Connection {
                 reply_text,
                 ..
             } => {
-                if std::mem::take(&mut self.is_channel_open) {
+                if self.is_channel_open {
+                    self.is_channel_open = false;
                     self.send(&Method::ChannelCloseOk {});
                 }
                 return Err(Error::ChannelClosed(reply_code, reply_text));
@@ -416,9 +444,21 @@ const GET_OK: u8 = 71;
 const ACK: u8 = 80;
 const NACK: u8 = 120;
 
-/// If a method is one of those: its id, its delivery tag, and the flag after the tag.
+/// The fields that `basic.deliver`, `basic.get-ok`, `basic.ack` and `basic.nack` have in common.
+struct TaggedMethod {
+    /// The method's id within the class `basic`.
+    id: u8,
+    /// The delivery tag.
+    tag: u64,
+    /// The bit after the tag: `redelivered` in a delivery, `multiple` in a confirm.
+    flag: bool,
+}
+
+/// Reads a [`TaggedMethod`] from a method frame's payload without decoding the rest; `None` for any
+/// other method.
 #[inline]
-fn peek_tag(payload: &[u8]) -> Option<(u8, u64, bool)> {
+fn peek_tagged_method(payload: &[u8]) -> Option<TaggedMethod> {
+    // The prefix is the class `basic` (60) and the high byte of the method's id.
     let (id, mut rest) = match payload.strip_prefix(&[0, 60, 0])? {
         [DELIVER, consumer_tag_len, rest @ ..] => {
             (DELIVER, rest.get(usize::from(*consumer_tag_len)..)?)
@@ -426,9 +466,12 @@ fn peek_tag(payload: &[u8]) -> Option<(u8, u64, bool)> {
         [id @ (GET_OK | ACK | NACK), rest @ ..] => (*id, rest),
         _ => return None,
     };
-    Some((id, rest.try_get_u64().ok()?, rest.first()? & 1 != 0))
+    let tag = rest.try_get_u64().ok()?;
+    let flag = rest.first()? & 1 != 0;
+    Some(TaggedMethod { id, tag, flag })
 }
 
+/// Reads the consumer tag from the payload of a `basic.deliver`; empty for any other method.
 fn consumer_tag(payload: &[u8]) -> String {
     let tag = payload
         .strip_prefix(&[0, 60, 0, DELIVER])

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use warren_codec::amqp091::{Method, ShortStr, Table};
 use warren_codec::uri::Uri;
 
-/// The id of the method that answers a request. It follows the request's, with one exception.
+/// The class id and method id of the reply to `request`. The method id is one higher than the
+/// request's, except for `exchange.unbind`.
 pub fn reply_id(request: &Method) -> (u16, u16) {
     match (request, request.id()) {
         (Method::ExchangeUnbind { .. }, _) => Method::ExchangeUnbindOk {}.id(),
@@ -22,15 +23,19 @@ pub fn client_properties(
     let mut properties = Table::new();
     properties.insert("product", product);
     properties.insert("version", env!("CARGO_PKG_VERSION"));
-    name.into_iter()
-        .for_each(|name| properties.insert("connection_name", name.to_owned()));
-    properties.insert(
-        "capabilities",
-        Table::from_iter(capabilities.iter().map(|&name| (name.into(), true.into()))),
-    );
+    if let Some(name) = name {
+        properties.insert("connection_name", name.to_owned());
+    }
+
+    let capabilities: Table = capabilities
+        .iter()
+        .map(|&name| (name.into(), true.into()))
+        .collect();
+    properties.insert("capabilities", capabilities);
     properties
 }
 
+/// The `connection.start-ok` that logs in as the URI's user with a SASL mechanism.
 pub(crate) fn login(uri: &Uri, mechanism: &str, client_properties: Table) -> Method {
     let response = match mechanism {
         "PLAIN" => format!("\0{}\0{}", uri.user, uri.password).into(),
@@ -52,6 +57,7 @@ pub(crate) fn login(uri: &Uri, mechanism: &str, client_properties: Table) -> Met
     }
 }
 
+/// The `connection.close` of a client that ends without an error.
 pub fn close(reason: &'static str) -> Method {
     Method::ConnectionClose {
         reply_code: 200,
@@ -66,6 +72,7 @@ pub fn declaration(queue: &ShortStr, arguments: Option<&Table>) -> Method {
     flagged_declaration(queue, arguments, (true, false))
 }
 
+/// Declares a queue with the given flags. Without `arguments` the declaration is passive.
 pub fn flagged_declaration(
     queue: &ShortStr,
     arguments: Option<&Table>,
@@ -109,7 +116,7 @@ pub fn queue_deletion(queue: ShortStr) -> Method {
 /// An exchange's type, whether it is durable, auto-delete and internal, and its arguments.
 pub type Declared = (&'static str, (bool, bool, bool), Table);
 
-/// Without `declared`, the declaration is passive.
+/// Declares an exchange. Without `declared`, the declaration is passive.
 pub fn exchange_declaration(exchange: &ShortStr, declared: Option<Declared>) -> Method {
     let exchange = exchange.clone();
     let passive = declared.is_none();

@@ -12,31 +12,37 @@ use tokio::time::{Instant, Interval, Sleep, interval_at, sleep};
 
 use crate::{Error, Result};
 
-/// TCP, with or without TLS. It is never flushed.
+/// A byte stream to a server: TCP, with or without TLS. [`Socket`] never flushes it.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
+/// A stream to a server, with buffers for input and output. Nothing is read or written except in
+/// [`Socket::turn`] and [`Socket::poll_turn`].
 pub struct Socket {
     pub stream: Box<dyn Stream>,
     address: String,
-    /// The bytes that were read, and how many of them are parsed.
+    /// The bytes that were read.
     pub(crate) input: Vec<u8>,
+    /// How many bytes at the start of `input` are parsed.
     pub(crate) parsed: usize,
-    /// The least room for a read.
+    /// The minimum free capacity of `input` before a read.
     read_bytes: usize,
+    /// The bytes to send. The owner appends to them.
     pub output: BytesMut,
     /// Whether the output's memory is kept for the next write, however large it is.
     pub reuses_output: bool,
     /// The output that is being written. TLS must be given the same bytes until it has taken them.
     writing: BytesMut,
+    /// How many bytes of `writing` the stream has taken.
     written: usize,
+    /// The protocol's heartbeat frame, and the timer for sending it.
     heartbeats: Option<(&'static [u8], Interval)>,
     /// How long the server may be silent, and the timer for that.
     silence: Option<(Duration, Pin<Box<Sleep>>)>,
 }
 
 impl Socket {
-    /// Errors name the server by `address`.
+    /// Wraps a connected stream. `address` is only used to name the server in errors.
     pub fn new(stream: Box<dyn Stream>, address: String) -> Self {
         Self {
             stream,
@@ -85,12 +91,12 @@ impl Socket {
         &self.input[self.parsed..]
     }
 
-    /// The next `len` bytes, if all of them have been read.
+    /// Consumes and returns the next `len` bytes of the input, if all of them have been read.
     #[inline]
     pub fn take(&mut self, len: usize) -> Option<&[u8]> {
-        self.input[self.parsed..]
-            .get(..len)
-            .inspect(|_| self.parsed += len)
+        let bytes = self.input[self.parsed..].get(..len)?;
+        self.parsed += len;
+        Some(bytes)
     }
 
     /// Whether all output is written.
@@ -104,7 +110,8 @@ impl Socket {
         poll_fn(|cx| self.poll_turn(cx, true)).await
     }
 
-    /// See [`Socket::turn`]. A server does not count as silent while its client may not read.
+    /// Writes pending output and, with `may_read`, reads available input. Is ready when either
+    /// makes progress. A server does not count as silent while its client may not read.
     pub fn poll_turn(&mut self, cx: &mut Context<'_>, may_read: bool) -> Poll<Result<()>> {
         while let Some((frame, ticks)) = &mut self.heartbeats
             && ticks.poll_tick(cx).is_ready()
@@ -145,7 +152,8 @@ impl Socket {
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.unparsed().is_empty() || self.input.capacity() - self.input.len() < self.read_bytes
         {
-            self.input.drain(..std::mem::take(&mut self.parsed));
+            self.input.drain(..self.parsed);
+            self.parsed = 0;
             self.input.reserve(self.read_bytes);
         }
         pin!(self.stream.read_buf(&mut self.input)).poll(cx)
@@ -165,10 +173,10 @@ impl Socket {
                 self.output.clear();
             }
         }
-        Poll::Ready(if len == 0 {
-            Err(io::ErrorKind::WriteZero.into())
-        } else {
-            Ok(())
-        })
+
+        if len == 0 {
+            return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+        }
+        Poll::Ready(Ok(()))
     }
 }

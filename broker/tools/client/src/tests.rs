@@ -177,7 +177,7 @@ async fn a_server_is_only_silent_while_its_client_reads() {
 proptest! {
     #[test]
     fn per_message_methods_never_panic(rest in prop::collection::vec(any::<u8>(), 0..30), id in prop::sample::select(&[DELIVER, GET_OK, ACK, NACK][..])) {
-        let _any = peek_tag(&[&[0, 60, 0, id][..], &rest].concat());
+        let _any = peek_tagged_method(&[&[0, 60, 0, id][..], &rest].concat());
     }
 
     #[test]

@@ -13,28 +13,34 @@ use warren_session::logins::{Backend, Inquiry, Trace};
 
 use crate::web::{self, Client};
 
-/// Room for the tags that every connection of the user keeps.
+/// The longest answer that is accepted. It bounds the tags, which each connection of the user
+/// keeps.
 const ANSWER_BYTES_MAX: usize = 4 << 10;
 
-/// Room for the subject of a certificate.
+/// The longest user name, with room for the subject of a certificate.
 const NAME_BYTES_MAX: usize = 1 << 10;
 
-pub(crate) struct Service {
+/// The reason for a `deny` that has no reason of its own, or one that must not be repeated.
+const DENIED: &str = "the service denies it";
+
+/// The login backend that asks an HTTP service about each login and permission.
+pub(crate) struct HttpBackend {
     options: HttpService,
     client: Client,
 }
 
-impl Service {
+impl HttpBackend {
     pub(crate) fn new(options: &HttpService) -> anyhow::Result<Self> {
-        let [timeout, connect_timeout] =
-            [options.timeout_ms, options.connect_timeout_ms].map(Duration::from_millis);
+        let timeout = Duration::from_millis(options.timeout_ms);
+        let connect_timeout = Duration::from_millis(options.connect_timeout_ms);
         Ok(Self {
             options: options.clone(),
             client: Client::new(&options.tls, timeout, connect_timeout)?,
         })
     }
 
-    /// Returns what follows `allow`. A reason after `deny` is [`Denial::Disclosed`].
+    /// Sends `fields` to the service at `url`, and returns the text that follows `allow` in its
+    /// answer. A `deny` with a reason becomes [`Denial::Disclosed`].
     async fn request(
         &self,
         url: &Secret,
@@ -42,78 +48,72 @@ impl Service {
         trace: &Trace,
     ) -> Result<String, Denial> {
         let url = url.reveal();
-        let sent = match self.options.method {
+        let response = match self.options.method {
             Method::Get => self.client.get(url, fields).await,
             Method::Post => self.client.post(url, None, fields).await,
         };
-        let (status, body) = sent.map_err(Denial::Failed)?;
-        let url = web::shown(&url.parse().unwrap_or_default());
-        // An error page may repeat the request with its password, so it is not quoted.
-        let unusable = |what: String| Err(Denial::Failed(format!("{url} answers with {what}")));
-        if matches!(status, 401 | 403) {
-            return Err(Denial::Refused(format!(
-                "{url} answers with status {status}"
-            )));
-        } else if !matches!(status, 200 | 201) {
-            return unusable(format!("status {status}"));
+        let (status, body) = response.map_err(|error| Denial::Failed(error.to_string()))?;
+
+        // An error page may repeat the request with its password, so no error quotes the body.
+        let safe_url = web::redact_url(&url.parse().unwrap_or_default());
+        if !matches!(status, 200 | 201) {
+            let reason = format!("{safe_url} answers with status {status}");
+            return Err(match status {
+                401 | 403 => Denial::Refused(reason),
+                _ => Denial::Failed(reason),
+            });
         }
-        let text = str::from_utf8(&body)
-            .ok()
-            .filter(|text| text.len() <= ANSWER_BYTES_MAX)
-            .unwrap_or_default()
-            .trim();
-        let (word, rest) = text.split_once(' ').unwrap_or((text, ""));
-        let word = word.to_ascii_lowercase();
-        let answer = match word.as_str() {
-            "allow" => Ok(rest.to_owned()),
-            "deny" if rest.is_empty() => Err(Denial::Refused("the service denies it".into())),
-            "deny" => Err(Denial::Disclosed(rest.to_owned())),
+
+        let text = match str::from_utf8(&body) {
+            Ok(text) if text.len() <= ANSWER_BYTES_MAX => text.trim(),
+            _ => "",
+        };
+        let (verdict, details) = text.split_once(' ').unwrap_or((text, ""));
+        let verdict = verdict.to_ascii_lowercase();
+        let answer = match verdict.as_str() {
+            "allow" => Ok(details.to_owned()),
+            "deny" if details.is_empty() => Err(Denial::Refused(DENIED.into())),
+            "deny" => Err(Denial::Disclosed(details.to_owned())),
             _ => {
-                return unusable(format!(
-                    "{} bytes that are neither allow nor deny",
+                return Err(Denial::Failed(format!(
+                    "{safe_url} answers with {} bytes that are neither allow nor deny",
                     body.len()
-                ));
+                )));
             }
         };
-        trace.note(|| format!("{url} answers {word}"));
+        trace.note(|| format!("{safe_url} answers {verdict}"));
         answer
     }
 
+    /// Asks the service whether the user may log in. The words after `allow` are the user's tags.
     async fn log_in(&self, credentials: &Credentials, trace: &Trace) -> Result<Principal, Denial> {
-        if !(1..=NAME_BYTES_MAX).contains(&credentials.user.len())
-            || credentials.user.contains(char::is_control)
-        {
-            return Err(Denial::Refused(
-                "the name is empty, too long, or has a control character".into(),
-            ));
-        }
-        let password = credentials
-            .password
-            .as_ref()
-            .map(|password| str::from_utf8(&password.0))
-            .transpose();
-        let password = password.map_err(|_| Denial::Refused("the password is not UTF-8".into()))?;
-        // Many web frameworks drop empty parameters, and a missing password stands for a verified
-        // certificate.
-        if password.is_some_and(|password| password.trim_matches(|c: char| c <= ' ').is_empty()) {
-            return Err(Denial::Refused("the password is empty".into()));
-        }
+        check_name(&credentials.user)?;
+        let password = checked_password(credentials)?;
+
         let mut fields = vec![("username", credentials.user.as_str())];
-        fields.extend(password.map(|password| ("password", password)));
-        fields.extend(credentials.vhost.as_deref().map(|vhost| ("vhost", vhost)));
-        fields.extend(credentials.client_id.as_deref().map(|id| ("client_id", id)));
-        let tags = self
-            .request(&self.options.user_url, &fields, trace)
-            .await
-            .map_err(|denial| match denial {
-                Denial::Disclosed(reason)
-                    if password.is_some_and(|password| quotes(&reason, password)) =>
-                {
-                    Denial::Refused("the service denies it".into())
+        if let Some(password) = password {
+            fields.push(("password", password));
+        }
+        if let Some(vhost) = credentials.vhost.as_deref() {
+            fields.push(("vhost", vhost));
+        }
+        let client_id = credentials.client_id.as_deref();
+        if let Some(client_id) = client_id {
+            fields.push(("client_id", client_id));
+        }
+
+        let tags = match self.request(&self.options.user_url, &fields, trace).await {
+            Ok(tags) => tags,
+            // A client is never told why its login failed, and the log must not get the password.
+            Err(Denial::Disclosed(reason)) => {
+                if password.is_some_and(|password| contains_password(&reason, password)) {
+                    return Err(Denial::Refused(DENIED.into()));
                 }
-                Denial::Disclosed(reason) => Denial::Refused(reason),
-                other => other,
-            })?;
+                return Err(Denial::Refused(reason));
+            }
+            Err(denial) => return Err(denial),
+        };
+
         Ok(Principal {
             name: credentials.user.as_str().into(),
             authn: BackendKind::Http,
@@ -121,11 +121,7 @@ impl Service {
             expires_ms: None,
             rights: Rights::Remote(Remote {
                 backend: BackendKind::Http,
-                subject: credentials
-                    .client_id
-                    .as_ref()
-                    .map(String::from)
-                    .unwrap_or_default(),
+                subject: client_id.unwrap_or_default().to_owned(),
                 password: None,
                 allows_resources: false,
                 allows_topics: false,
@@ -133,85 +129,113 @@ impl Service {
         })
     }
 
-    async fn check(
-        &self,
-        Inquiry {
-            user,
-            tags,
-            remote,
-            vhost,
-            question,
-        }: &Inquiry,
-        trace: &Trace,
-    ) -> Result<(), Denial> {
-        let HttpService {
-            vhost_url,
-            resource_url,
-            topic_url,
-            disclose_reasons,
-            ..
-        } = &self.options;
-        let tags = tags.join(" ");
-        let value = match question {
-            Question::Vhost(peer) => peer.to_canonical().to_string(),
-            Question::Queue(access, _)
-            | Question::Exchange(access, _)
-            | Question::Topic(access, ..) => access.to_string(),
-        };
-        let of = |kind, name| {
-            vec![
-                ("resource", kind),
-                ("name", name),
-                ("permission", value.as_str()),
-            ]
-        };
-        let (url, mut fields) = match question.map(String::as_str) {
-            Question::Vhost(_) => (vhost_url, vec![("ip", value.as_str())]),
-            Question::Queue(_, name) => (resource_url, of("queue", name)),
-            Question::Exchange(_, name) => (resource_url, of("exchange", name)),
-            Question::Topic(_, exchange, key) => {
-                let more = vec![
-                    ("routing_key", key),
-                    ("variable_map.username", user),
-                    ("variable_map.vhost", vhost),
-                ];
-                (topic_url, [of("topic", exchange), more].concat())
+    /// Asks the service whether a user who has logged in may use a virtual host, a queue, an
+    /// exchange or a topic.
+    async fn check_permission(&self, inquiry: &Inquiry, trace: &Trace) -> Result<(), Denial> {
+        let user = inquiry.user.as_str();
+        let vhost = inquiry.vhost.as_str();
+        let tags = inquiry.tags.join(" ");
+        let mut fields = vec![("username", user), ("vhost", vhost), ("tags", &tags)];
+
+        let ip;
+        let permission;
+        let mut client_id_field = "client_id";
+        let url = match &inquiry.question {
+            Question::Vhost(peer) => {
+                ip = peer.to_canonical().to_string();
+                fields.push(("ip", &ip));
+                &self.options.vhost_url
+            }
+            Question::Queue(access, name) => {
+                permission = access.to_string();
+                fields.extend(resource_fields("queue", name, &permission));
+                &self.options.resource_url
+            }
+            Question::Exchange(access, name) => {
+                permission = access.to_string();
+                fields.extend(resource_fields("exchange", name, &permission));
+                &self.options.resource_url
+            }
+            Question::Topic(access, exchange, routing_key) => {
+                permission = access.to_string();
+                fields.extend(resource_fields("topic", exchange, &permission));
+                fields.push(("routing_key", routing_key));
+                fields.push(("variable_map.username", user));
+                fields.push(("variable_map.vhost", vhost));
+                client_id_field = "variable_map.client_id";
+                &self.options.topic_url
             }
         };
-        let client_id = if matches!(question, Question::Topic(..)) {
-            "variable_map.client_id"
-        } else {
-            "client_id"
-        };
-        fields.extend((!remote.subject.is_empty()).then_some((client_id, remote.subject.as_str())));
-        fields.splice(
-            ..0,
-            [
-                ("username", user.as_str()),
-                ("vhost", vhost),
-                ("tags", &tags),
-            ],
-        );
+
+        // The login has stored the client id as the subject.
+        let client_id = inquiry.remote.subject.as_str();
+        if !client_id.is_empty() {
+            fields.push((client_id_field, client_id));
+        }
+
         match self.request(url, &fields, trace).await {
-            Ok(rest) if rest.is_empty() => Ok(()),
+            Ok(details) if details.is_empty() => Ok(()),
             Ok(_) => Err(Denial::Failed(
                 "the service answers with words after allow".into(),
             )),
-            Err(Denial::Disclosed(reason)) if !disclose_reasons => Err(Denial::Refused(reason)),
+            Err(Denial::Disclosed(reason)) if !self.options.disclose_reasons => {
+                Err(Denial::Refused(reason))
+            }
             Err(denial) => Err(denial),
         }
     }
 }
 
-/// Whether the reason has the password, as it is or as it was sent.
-fn quotes(reason: &str, password: &str) -> bool {
-    reason.contains(password.trim())
-        || reason.contains(&String::from_iter(form_urlencoded::byte_serialize(
-            password.as_bytes(),
-        )))
+/// Refuses a user name that is empty, too long, or has a control character.
+fn check_name(name: &str) -> Result<(), Denial> {
+    let has_valid_length = (1..=NAME_BYTES_MAX).contains(&name.len());
+    if !has_valid_length || name.contains(char::is_control) {
+        return Err(Denial::Refused(
+            "the name is empty, too long, or has a control character".into(),
+        ));
+    }
+    Ok(())
 }
 
-impl Backend for Service {
+/// Returns the password as text, or `None` for a login without one. Refuses a password that is not
+/// UTF-8, or is blank.
+fn checked_password(credentials: &Credentials) -> Result<Option<&str>, Denial> {
+    let Some(password) = &credentials.password else {
+        return Ok(None);
+    };
+    let Ok(password) = str::from_utf8(&password.0) else {
+        return Err(Denial::Refused("the password is not UTF-8".into()));
+    };
+
+    // Many web frameworks drop empty parameters, and a missing password stands for a verified
+    // certificate.
+    let is_blank = password.chars().all(|c| c <= ' ');
+    if is_blank {
+        return Err(Denial::Refused("the password is empty".into()));
+    }
+    Ok(Some(password))
+}
+
+/// The request fields that name a resource and the permission that is asked for.
+fn resource_fields<'a>(
+    kind: &'a str,
+    name: &'a str,
+    permission: &'a str,
+) -> [(&'a str, &'a str); 3] {
+    [
+        ("resource", kind),
+        ("name", name),
+        ("permission", permission),
+    ]
+}
+
+/// Whether `reason` contains the password, either plain or URL-encoded as it was sent.
+fn contains_password(reason: &str, password: &str) -> bool {
+    let encoded: String = form_urlencoded::byte_serialize(password.as_bytes()).collect();
+    reason.contains(password.trim()) || reason.contains(&encoded)
+}
+
+impl Backend for HttpBackend {
     fn authenticate<'a>(
         &'a self,
         credentials: &'a Credentials,
@@ -220,17 +244,17 @@ impl Backend for Service {
         Box::pin(self.log_in(credentials, trace))
     }
 
-    /// As in RabbitMQ, the service sees the login too, but gives no tags.
+    /// Admits a user whom another backend has authenticated. As in RabbitMQ, the service is asked
+    /// about the login too, but its tags are ignored.
     fn authorize<'a>(
         &'a self,
         credentials: &'a Credentials,
         trace: &'a Trace,
     ) -> BoxFuture<'a, Result<Principal, Denial>> {
         Box::pin(async move {
-            Ok(Principal {
-                external_tags: Vec::new(),
-                ..self.log_in(credentials, trace).await?
-            })
+            let mut principal = self.log_in(credentials, trace).await?;
+            principal.external_tags = Vec::new();
+            Ok(principal)
         })
     }
 
@@ -239,6 +263,6 @@ impl Backend for Service {
         inquiry: &'a Inquiry,
         trace: &'a Trace,
     ) -> BoxFuture<'a, Result<(), Denial>> {
-        Box::pin(self.check(inquiry, trace))
+        Box::pin(self.check_permission(inquiry, trace))
     }
 }

@@ -20,7 +20,7 @@ use warren_machines::auth::{
 use warren_session::logins::{Backend, Inquiry, Trace, is_same_in_directory};
 
 use self::directory::{Account, Directory, Search};
-use self::names::{Variables, dn_parts};
+use self::names::{Variables, dn_parts, without_domain};
 use self::pool::Pool;
 use self::query::Evaluation;
 
@@ -35,9 +35,12 @@ mod tests;
 /// Active Directory's limit for a user principal name.
 const NAME_BYTES_MAX: usize = 1_024;
 
+/// The login backend that asks an LDAP directory.
 pub(crate) struct Ldap {
     options: Options,
+    /// The servers, templates and queries of `options`, in parsed form.
     parsed: Parsed,
+    /// The users who may only connect from this machine.
     loopback_users: Vec<String>,
     pool: Arc<Pool>,
 }
@@ -48,14 +51,11 @@ impl Backend for Ldap {
         credentials: &'a Credentials,
         trace: &'a Trace,
     ) -> BoxFuture<'a, Result<Principal, Denial>> {
-        Box::pin(async {
-            self.log_in(
-                &mut self.pool.lease(trace),
-                &credentials.user,
-                credentials.password.as_ref(),
-                trace,
-            )
-            .await
+        let password = credentials.password.as_ref();
+        Box::pin(async move {
+            let mut directory = self.pool.directory(trace);
+            self.log_in(&mut directory, &credentials.user, password, trace)
+                .await
         })
     }
 
@@ -65,18 +65,15 @@ impl Backend for Ldap {
         trace: &'a Trace,
     ) -> BoxFuture<'a, Result<Principal, Denial>> {
         // Another backend's password goes to the directory only if the queries need it.
-        let password = credentials
-            .password
-            .as_ref()
-            .filter(|_| self.options.other_bind == AS_USER);
+        let password = if self.options.other_bind == AS_USER {
+            credentials.password.as_ref()
+        } else {
+            None
+        };
         Box::pin(async move {
-            self.log_in(
-                &mut self.pool.lease(trace),
-                &credentials.user,
-                password,
-                trace,
-            )
-            .await
+            let mut directory = self.pool.directory(trace);
+            self.log_in(&mut directory, &credentials.user, password, trace)
+                .await
         })
     }
 
@@ -86,47 +83,23 @@ impl Backend for Ldap {
         trace: &'a Trace,
     ) -> BoxFuture<'a, Result<(), Denial>> {
         Box::pin(async {
-            self.answer(&mut self.pool.lease(trace), inquiry, trace)
-                .await
+            let mut directory = self.pool.directory(trace);
+            self.check_permission(&mut directory, inquiry, trace).await
         })
     }
 }
 
 impl Ldap {
+    /// Parses the options and reads the files for TLS. No server is contacted yet.
     pub(crate) fn new(config: &Config) -> anyhow::Result<Self> {
         let options = config.ldap.clone();
         let parsed = options
             .parse()
             .map_err(|(key, reason)| anyhow::anyhow!("{key}: {reason}"))?;
-        let mut pairs = config
-            .auth
-            .backends
-            .iter()
-            .chain(&config.auth.management_backends);
-        if pairs.any(|pair| pair.authz == BackendKind::Ldap)
-            && parsed.vhost_access == Query::Constant(true)
-        {
-            let and = if parsed.resource_access == Query::Constant(true) {
-                " and do everything there"
-            } else {
-                ""
-            };
-            tracing::warn!(
-                "every user of the LDAP directory may enter every virtual host{and}: see \
-                 ldap.vhost_access_query"
-            );
-        }
-        if !((options.use_ssl || options.use_starttls) && options.tls.verify_peer) {
-            tracing::warn!(
-                "passwords go to the LDAP servers without verified TLS: see ldap.use_ssl and \
-                 ldap.tls_verify_peer"
-            );
-        }
-        let pool = Pool::new(
-            &options,
-            &parsed.servers,
-            Duration::from_millis(Self::check_ms_max(&options)),
-        )?;
+        warn_of_unsafe_options(config, &parsed);
+
+        let check_timeout = Duration::from_millis(Self::check_ms_max(&options));
+        let pool = Pool::new(&options, &parsed.servers, check_timeout)?;
         Ok(Self {
             options,
             parsed,
@@ -135,12 +108,13 @@ impl Ldap {
         })
     }
 
-    /// The time for a whole check, which may need many requests.
+    /// The time limit for a whole login or permission check, which may need many requests.
     pub(crate) fn check_ms_max(options: &Options) -> u64 {
         options.timeout_ms.max(Options::default().timeout_ms)
     }
 
-    /// Without a password, the name has been proved in another way.
+    /// Finds the user's DN and tags, and checks the password. `None` as the password means that the
+    /// user is already authenticated, by a certificate or by another backend.
     async fn log_in(
         &self,
         directory: &mut impl Directory,
@@ -148,56 +122,38 @@ impl Ldap {
         password: Option<&Password>,
         trace: &Trace,
     ) -> Result<Principal, Denial> {
-        if name.is_empty()
-            || name.len() > NAME_BYTES_MAX
-            || name.trim() != name
-            || name.contains(char::is_control)
-        {
+        if !is_valid_name(name) {
             return Err(Refused(
                 "the name is empty or too long, or has control characters or outer spaces".into(),
             ));
         }
-        let mut variables = Variables::of_user(name);
+
+        let mut variables = Variables::for_user(name);
         let dn = match password {
             Some(password) => {
                 self.check_password(directory, &variables, password, trace)
                     .await?
             }
-            None => self.find_proven(directory, &variables, trace).await?,
+            None => {
+                self.find_dn_without_password(directory, &variables, trace)
+                    .await?
+            }
         };
         trace.note(|| format!("the user's DN is '{dn}'"));
-        self.check_spelling(name, &dn)?;
-        variables.0.push(("user_dn", &dn));
-        if let Some(account) = self.query_account() {
-            directory.act_as(account);
-        }
-        let mut evaluation = Evaluation {
-            directory,
-            variables,
-            groups_base: self.options.groups_base(),
-            trace,
+        self.refuse_alias_of_loopback_user(name, &dn)?;
+
+        variables.add("user_dn", &dn);
+        let external_tags = self.find_tags(directory, variables, trace).await?;
+
+        let kept_password = if self.permission_checks_bind_as_user() {
+            password.cloned()
+        } else {
+            None
         };
-        let mut external_tags = Vec::new();
-        for (tag, query) in &self.parsed.tags {
-            match evaluation
-                .decide(&format!("the query for the tag {tag}"), query)
-                .await
-            {
-                Ok(()) if !external_tags.contains(tag) => external_tags.push(tag.clone()),
-                Err(failure @ Failed(_)) => return Err(failure),
-                _ => {}
-            }
-        }
-        let binds_again = self.options.other_bind == AS_USER
-            && self
-                .parsed
-                .access_queries()
-                .into_iter()
-                .any(Query::reads_directory);
         let rights = Rights::Remote(Remote {
             backend: BackendKind::Ldap,
             subject: dn,
-            password: password.filter(|_| binds_again).cloned(),
+            password: kept_password,
             allows_resources: self.parsed.resource_access == Query::Constant(true),
             allows_topics: self.parsed.topic_access == Query::Constant(true),
         });
@@ -210,7 +166,43 @@ impl Ldap {
         })
     }
 
-    /// Binds as the user, and returns the user's DN.
+    /// Returns the tags whose queries are true for the user. Fails if the directory cannot answer
+    /// one of the queries.
+    async fn find_tags(
+        &self,
+        directory: &mut impl Directory,
+        variables: Variables<'_>,
+        trace: &Trace,
+    ) -> Result<Vec<String>, Denial> {
+        if let Some(account) = self.query_account() {
+            directory.act_as(account);
+        }
+        let mut evaluation = Evaluation {
+            directory,
+            variables,
+            groups_base: self.options.groups_base(),
+            trace,
+        };
+
+        let mut tags = Vec::new();
+        for (tag, query) in &self.parsed.tags {
+            let title = format!("the query for the tag {tag}");
+            match evaluation.require_true(&title, query).await {
+                Ok(()) if !tags.contains(tag) => tags.push(tag.clone()),
+                Err(failure @ Failed(_)) => return Err(failure),
+                _ => {}
+            }
+        }
+        Ok(tags)
+    }
+
+    /// Whether later permission checks bind as the user, and therefore need the user's password.
+    fn permission_checks_bind_as_user(&self) -> bool {
+        let mut access_queries = self.parsed.access_queries().into_iter();
+        self.options.other_bind == AS_USER && access_queries.any(Query::reads_directory)
+    }
+
+    /// Checks the password by binding as the user, and returns the user's DN.
     async fn check_password(
         &self,
         directory: &mut impl Directory,
@@ -218,51 +210,54 @@ impl Ldap {
         password: &Password,
         trace: &Trace,
     ) -> Result<String, Denial> {
-        let searcher = self.lookup_account();
-        let mut is_proved = searcher.is_none();
-        match searcher {
-            Some(account) => directory.act_as(account),
-            None => {
-                directory
-                    .bind(Account::user(
-                        &variables.user(&self.parsed.user_bind)?,
-                        password,
-                    )?)
-                    .await?
-            }
+        let lookup_account = self.lookup_account();
+        let binds_before_lookup = lookup_account.is_none();
+        if let Some(account) = lookup_account {
+            directory.act_as(account);
+        } else {
+            let bind_name = variables.fill_bind_name(&self.parsed.user_bind)?;
+            directory.bind(Account::user(&bind_name, password)?).await?;
         }
-        let found = self.look_up(directory, variables, trace).await?;
-        // The search may find a namesake of the account that has bound, such as one from another
-        // domain.
-        is_proved &= found.is_none();
-        let dn = found.map_or_else(|| variables.user(&self.parsed.user_dn), Ok)?;
-        if !is_proved {
+
+        // A DN from the search always needs its own bind: the search may find a namesake of the
+        // account that has bound, such as one from another domain.
+        if let Some(dn) = self.look_up_dn(directory, variables, trace).await? {
+            directory.bind(Account::user(&dn, password)?).await?;
+            return Ok(dn);
+        }
+
+        let dn = variables.fill_bind_name(&self.parsed.user_dn)?;
+        if !binds_before_lookup {
             directory.bind(Account::user(&dn, password)?).await?;
         }
         Ok(dn)
     }
 
-    /// The DN of a user without a password, who must have an entry.
-    async fn find_proven(
+    /// Finds the DN of a user who is already authenticated. The user's entry must exist.
+    async fn find_dn_without_password(
         &self,
         directory: &mut impl Directory,
         variables: &Variables<'_>,
         trace: &Trace,
     ) -> Result<String, Denial> {
-        let account = self
-            .query_account()
-            .ok_or_else(|| Refused("a login without a password needs other_bind".into()))?;
-        directory.act_as(self.lookup_account().unwrap_or(account));
-        if let Some(dn) = self.look_up(directory, variables, trace).await? {
+        let Some(query_account) = self.query_account() else {
+            return Err(Refused(
+                "a login without a password needs other_bind".into(),
+            ));
+        };
+        directory.act_as(self.lookup_account().unwrap_or(query_account));
+
+        if let Some(dn) = self.look_up_dn(directory, variables, trace).await? {
             return Ok(dn);
         }
-        let dn = variables.user(&self.parsed.user_dn)?;
+        let dn = variables.fill_bind_name(&self.parsed.user_dn)?;
         directory.read(&dn, None).await?;
         Ok(dn)
     }
 
-    /// Searches for the user's DN. `None`: `user_dn_pattern` gives it.
-    async fn look_up(
+    /// Searches for the user's DN by `dn_lookup_attribute`. Returns `None` if the DN is to be taken
+    /// from `user_dn_pattern` instead. Refuses a name that several entries have.
+    async fn look_up_dn(
         &self,
         directory: &mut impl Directory,
         variables: &Variables<'_>,
@@ -276,147 +271,170 @@ impl Ldap {
         else {
             return Ok(None);
         };
-        let value = variables.text(&self.parsed.user_dn)?;
+
+        let value = variables.fill_text(&self.parsed.user_dn)?;
         let search = Search {
             base,
             scope: Scope::Subtree,
-            having: Some((attribute, &value)),
+            condition: Some((attribute, &value)),
             attribute: None,
         };
-        let found = directory
+        let entries = directory
             .search(search)
             .await
             .map_err(|denial| Failed(denial.to_string()))?;
-        let outcome = format!(
+        let summary = format!(
             "entries below '{base}' with {attribute} '{value}': {}",
-            found.len()
+            entries.len()
         );
-        trace.note(|| outcome.clone());
-        match &found[..] {
+        trace.note(|| summary.clone());
+
+        // Configurations for RabbitMQ rely on the fallback to the pattern. But a pattern that is a
+        // bare variable would let the client name any entry.
+        let pattern_pieces = &self.parsed.user_dn.0;
+        let may_use_pattern = pattern_pieces.len() > 1;
+        match &entries[..] {
             [entry] => Ok(Some(entry.dn.clone())),
-            // Configurations for RabbitMQ rely on this. A bare variable would let the client name
-            // any entry.
-            [] if self.parsed.user_dn.0.len() > 1 => Ok(None),
-            _ => Err(Refused(outcome)),
+            [] if may_use_pattern => Ok(None),
+            _ => Err(Refused(summary)),
         }
     }
 
-    /// `loopback_users` are compared exactly, so such a user must not log in under another form of
-    /// the name.
-    fn check_spelling(&self, name: &str, dn: &str) -> Result<(), Denial> {
+    /// Refuses a name that the directory may take for one of `loopback_users`, unless it is spelled
+    /// exactly as in that list. The list is compared exactly, so another spelling would evade it.
+    fn refuse_alias_of_loopback_user(&self, name: &str, dn: &str) -> Result<(), Denial> {
+        if self.loopback_users.iter().any(|user| user == name) {
+            return Ok(());
+        }
+
         let parts = dn_parts(dn);
-        let is_alias = |user: &&String| {
-            let short = names::without_domain(user);
-            is_same_in_directory(short, names::without_domain(name))
-                || parts
-                    .get(1)
-                    .is_some_and(|(first_value, _)| is_same_in_directory(short, first_value))
-                || dn_parts(user) == parts
-        };
-        match self.loopback_users.iter().find(is_alias) {
-            Some(user) if !self.loopback_users.iter().any(|user| user == name) => {
-                Err(Refused(format!(
+        // This is `guest` in `cn=guest,o=x`.
+        let first_value = parts.get(1);
+        for user in &self.loopback_users {
+            let short_name = without_domain(user);
+            let matches_name = is_same_in_directory(short_name, without_domain(name));
+            let matches_first_value =
+                first_value.is_some_and(|value| is_same_in_directory(short_name, &value.text));
+            let matches_dn = dn_parts(user) == parts;
+            if matches_name || matches_first_value || matches_dn {
+                return Err(Refused(format!(
                     "the name may be another spelling of '{user}', who is one of loopback_users"
-                )))
+                )));
             }
-            _ => Ok(()),
         }
+        Ok(())
     }
 
-    async fn answer(
+    /// Evaluates the access query for a virtual host, a resource or a topic. Succeeds only if the
+    /// query is true.
+    async fn check_permission(
         &self,
         directory: &mut impl Directory,
         inquiry: &Inquiry,
         trace: &Trace,
     ) -> Result<(), Denial> {
-        let Inquiry {
-            user,
-            remote,
-            vhost,
-            question,
-            ..
-        } = inquiry;
-        let Parsed {
-            vhost_access,
-            resource_access,
-            topic_access,
-            ..
-        } = &self.parsed;
-        let mut variables = Variables::of_user(user);
-        variables
-            .0
-            .extend([("user_dn", remote.subject.as_str()), ("vhost", vhost)]);
-        let (title, query, resource) = match question {
-            Question::Vhost(_) => ("vhost_access_query", vhost_access, None),
-            Question::Queue(access, name) => (
-                "resource_access_query",
-                resource_access,
-                Some(("queue", access, name)),
-            ),
-            Question::Exchange(access, name) => (
-                "resource_access_query",
-                resource_access,
-                Some(("exchange", access, name)),
-            ),
-            Question::Topic(access, name, key) => {
-                variables.0.push(("routing_key", key));
-                variables.0.extend([
-                    ("variable_map.username", user.as_str()),
-                    ("variable_map.vhost", vhost),
-                ]);
-                (
-                    "topic_access_query",
-                    topic_access,
-                    Some(("topic", access, name)),
-                )
+        let remote = &inquiry.remote;
+        let mut variables = Variables::for_user(&inquiry.user);
+        variables.add("user_dn", &remote.subject);
+        variables.add("vhost", &inquiry.vhost);
+
+        let permission;
+        let (title, query) = match &inquiry.question {
+            Question::Vhost(_) => ("vhost_access_query", &self.parsed.vhost_access),
+            Question::Queue(access, name) => {
+                permission = access.to_string();
+                variables.add_resource("queue", name, &permission);
+                ("resource_access_query", &self.parsed.resource_access)
+            }
+            Question::Exchange(access, name) => {
+                permission = access.to_string();
+                variables.add_resource("exchange", name, &permission);
+                ("resource_access_query", &self.parsed.resource_access)
+            }
+            Question::Topic(access, exchange, routing_key) => {
+                permission = access.to_string();
+                variables.add("routing_key", routing_key);
+                variables.add("variable_map.username", &inquiry.user);
+                variables.add("variable_map.vhost", &inquiry.vhost);
+                variables.add_resource("topic", exchange, &permission);
+                ("topic_access_query", &self.parsed.topic_access)
             }
         };
-        let permission;
-        if let Some((kind, access, name)) = resource {
-            permission = access.to_string();
-            variables.0.extend([
-                ("resource", kind),
-                ("name", name),
-                ("permission", &permission),
-            ]);
-        }
-        match (self.query_account(), &remote.password) {
-            (Some(account), _) => directory.act_as(account),
+
+        if let Some(account) = self.query_account() {
+            directory.act_as(account);
+        } else if let Some(password) = &remote.password
+            && query.reads_directory()
+        {
             // If this bind is refused, the account or its password is gone, and so are its
             // permissions.
-            (None, Some(password)) if query.reads_directory() => {
-                directory
-                    .bind(Account::user(&remote.subject, password)?)
-                    .await?;
-            }
-            (None, _) => {}
+            let account = Account::user(&remote.subject, password)?;
+            directory.bind(account).await?;
         }
-        Evaluation {
+
+        let mut evaluation = Evaluation {
             directory,
             variables,
             groups_base: self.options.groups_base(),
             trace,
-        }
-        .decide(title, query)
-        .await
+        };
+        evaluation.require_true(title, query).await
     }
 
-    /// Who searches for the DN before the user's bind.
+    /// The account that searches for the user's DN before the user's bind. `None` if there is no
+    /// such search, or the user binds first and searches.
     fn lookup_account(&self) -> Option<Account> {
-        self.options.dn_lookup_attribute.as_ref()?;
-        configured(
-            &self.options.dn_lookup_bind,
-            &self.options.dn_lookup_bind_password,
-        )
+        let options = &self.options;
+        if options.dn_lookup_attribute.is_some() {
+            configured_account(&options.dn_lookup_bind, &options.dn_lookup_bind_password)
+        } else {
+            None
+        }
     }
 
-    /// Who runs the queries, unless the user does.
+    /// The account that runs the tag and access queries. `None` if they run as the user.
     fn query_account(&self) -> Option<Account> {
-        configured(&self.options.other_bind, &self.options.other_bind_password)
+        configured_account(&self.options.other_bind, &self.options.other_bind_password)
     }
 }
 
-fn configured(name: &str, password: &Secret) -> Option<Account> {
+/// Logs a warning if LDAP lets every user into every virtual host, or if passwords travel without
+/// verified TLS.
+fn warn_of_unsafe_options(config: &Config, parsed: &Parsed) {
+    let auth = &config.auth;
+    let mut backend_pairs = auth.backends.iter().chain(&auth.management_backends);
+    let ldap_authorizes = backend_pairs.any(|pair| pair.authz == BackendKind::Ldap);
+    if ldap_authorizes && parsed.vhost_access == Query::Constant(true) {
+        let addition = if parsed.resource_access == Query::Constant(true) {
+            " and do everything there"
+        } else {
+            ""
+        };
+        tracing::warn!(
+            "every user of the LDAP directory may enter every virtual host{addition}: see \
+             ldap.vhost_access_query"
+        );
+    }
+
+    let options = &config.ldap;
+    let uses_tls = options.use_ssl || options.use_starttls;
+    if !uses_tls || !options.tls.verify_peer {
+        tracing::warn!(
+            "passwords go to the LDAP servers without verified TLS: see ldap.use_ssl and \
+             ldap.tls_verify_peer"
+        );
+    }
+}
+
+/// Whether a user name has an allowed length, no outer spaces and no control characters.
+fn is_valid_name(name: &str) -> bool {
+    let has_valid_length = (1..=NAME_BYTES_MAX).contains(&name.len());
+    has_valid_length && name.trim() == name && !name.contains(char::is_control)
+}
+
+/// The account that an option such as `other_bind` names. `None` if the option says to act as the
+/// user who logs in.
+fn configured_account(name: &str, password: &Secret) -> Option<Account> {
     match name {
         AS_USER => None,
         ANONYMOUS => Some(Account::default()),

@@ -29,7 +29,11 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     runtime.expect("a starting node can create a thread")
 });
 
-/// Sets up the configured backends. It reads their files, and needs none of their servers.
+/// Sets up the configured backends. None of their servers has to be reachable yet.
+///
+/// # Errors
+///
+/// Fails if a backend's options are invalid, or a key or certificate file cannot be read.
 pub fn start(config: &Config) -> anyhow::Result<Logins> {
     let auth = &config.auth;
     let http_chain = if auth.management_backends.is_empty() {
@@ -43,70 +47,70 @@ pub fn start(config: &Config) -> anyhow::Result<Logins> {
         grace_ms: auth.outage_grace_ms,
         ..Logins::default()
     };
-    for kind in auth.kinds().collect::<BTreeSet<_>>() {
-        let gate = gate(kind, config)
+
+    let kinds: BTreeSet<_> = auth.kinds().collect();
+    for kind in kinds {
+        let gate = create_gate(kind, config)
             .with_context(|| format!("cannot set up the login backend {}", kind.name()))?;
-        logins.gates.extend(gate.map(|gate| (kind, gate)));
+        if let Some(gate) = gate {
+            logins.gates.insert(kind, gate);
+        }
     }
     Ok(logins)
 }
 
-fn gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<Gate>>> {
-    let cached = Caching {
+/// A backend, with the limits and the caching that its [`Gate`] applies to it.
+struct BackendSetup {
+    backend: Arc<dyn Backend>,
+    timeout_ms: u64,
+    in_flight_max: usize,
+    caching: Caching,
+}
+
+/// Creates the backend of this kind behind a [`Gate`], which limits and caches the requests to it.
+/// Returns `None` for the internal user table, which needs no gate.
+fn create_gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<Gate>>> {
+    let configured_caching = Caching {
         ttl: Duration::from_millis(config.auth.cache_ttl_ms),
         refusals: config.auth.cache_refusals,
         logins: config.auth.cache_logins,
     };
-    let gate = |backend: Arc<dyn Backend>, timeout_ms, in_flight_max, caching| {
-        let timeout = Duration::from_millis(timeout_ms);
-        Ok(Some(Gate::new(
-            kind,
-            backend,
-            RUNTIME.handle().clone(),
-            timeout,
-            in_flight_max,
-            caching,
-        )))
-    };
-    match kind {
-        BackendKind::Internal => Ok(None),
-
-        BackendKind::OAuth2 => {
+    let setup = match kind {
+        BackendKind::Internal => return Ok(None),
+        BackendKind::OAuth2 => BackendSetup {
+            backend: Arc::new(oauth2::TokenBackend::new(&config.oauth2)?),
+            timeout_ms: config.oauth2.timeout_ms,
             // With a limit, logins that wait for a key would hold up those whose key is known.
-            let options = &config.oauth2;
-            gate(
-                Arc::new(oauth2::Tokens::new(options)?),
-                options.timeout_ms,
-                usize::MAX,
-                Caching::default(),
-            )
-        }
+            in_flight_max: usize::MAX,
+            caching: Caching::default(),
+        },
+        BackendKind::Http => BackendSetup {
+            backend: Arc::new(http::HttpBackend::new(&config.auth_http)?),
+            timeout_ms: config.auth_http.timeout_ms,
+            in_flight_max: config.auth_http.requests_max,
+            caching: configured_caching,
+        },
+        BackendKind::Ldap => BackendSetup {
+            backend: Arc::new(ldap::Ldap::new(config)?),
+            timeout_ms: ldap::Ldap::check_ms_max(&config.ldap),
+            in_flight_max: (config.ldap.pool_size / 2).max(1),
+            caching: configured_caching,
+        },
+    };
 
-        BackendKind::Http => {
-            let options = &config.auth_http;
-            gate(
-                Arc::new(http::Service::new(options)?),
-                options.timeout_ms,
-                options.requests_max,
-                cached,
-            )
-        }
-
-        BackendKind::Ldap => {
-            let timeout_ms = ldap::Ldap::check_ms_max(&config.ldap);
-            let in_flight_max = config.ldap.pool_size / 2;
-            gate(
-                Arc::new(ldap::Ldap::new(config)?),
-                timeout_ms,
-                in_flight_max.max(1),
-                cached,
-            )
-        }
-    }
+    Ok(Some(Gate::new(
+        kind,
+        setup.backend,
+        RUNTIME.handle().clone(),
+        Duration::from_millis(setup.timeout_ms),
+        setup.in_flight_max,
+        setup.caching,
+    )))
 }
 
-/// Reads changed certificates before a new connection.
-async fn reload(tls: &Credentials) {
+/// Reads the certificate files again if they have changed. Called before each new TLS connection.
+/// If reading fails, the previous certificates stay in use.
+async fn reload_certificates(tls: &Credentials) {
     let tls = tls.clone();
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || tls.reload()).await {
         tracing::warn!(%error, "a login backend keeps its previous certificates");

@@ -16,129 +16,121 @@ use warren_config::auth::oauth2::OAuth2;
 use warren_machines::auth::{Credentials, Denial, Principal, is_token};
 use warren_session::logins::{Backend, Trace};
 
-pub use self::discovery::{Endpoints, client, discover, discovery_url};
+pub use self::discovery::{Endpoints, FetchError, client, discover, discovery_url};
 use self::key::Key;
 use self::provider::Provider;
+use self::refusal::Refusal;
 
 mod claims;
 mod discovery;
 mod key;
 mod provider;
+mod refusal;
 #[cfg(test)]
 mod tests;
 
-/// It has room for the most scopes that a token may have, with 48 bytes each.
+/// The longest token. It has room for the most scopes that a token may have, with 48 bytes each.
 const TOKEN_BYTES_MAX: usize = 128 << 10;
 
-const NO_TOKEN: &str = "the password is not a JSON Web Token";
-
-pub(crate) struct Tokens {
+/// The login backend that verifies tokens, and takes the user's name and rights from their claims.
+pub(crate) struct TokenBackend {
     settings: OAuth2,
-    /// A provider's key with the id of one of these is not used.
-    fixed: Vec<Key>,
+    /// The keys from the configuration. Each overrides a provider's key with the same id.
+    configured_keys: Vec<Key>,
     provider: Option<Arc<Provider>>,
 }
 
-impl Tokens {
-    /// Reads the fixed keys. The provider is first asked when a token needs it.
+/// What a token's header says about its signature. Nothing of it is verified yet.
+struct TokenHeader {
+    key_id: String,
+    algorithm: Algorithm,
+}
+
+impl TokenBackend {
+    /// Creates the backend, and reads the configured keys. The provider is first asked when a token
+    /// needs one of its keys.
     pub(crate) fn new(settings: &OAuth2) -> anyhow::Result<Self> {
-        let mut fixed = Vec::new();
-        for (id, path) in &settings.signing_keys {
-            let place = || format!("oauth2.signing_keys: {id}: {path}");
-            fixed.push(
-                Key::from_text(id, &std::fs::read_to_string(path).with_context(place)?)
-                    .with_context(place)?,
-            );
-        }
-        if !settings.inline_keys.is_empty() {
-            // The parser's error may quote the text.
-            let all =
-                serde_json::from_str::<Map<String, Value>>(settings.inline_keys.reveal()).ok();
-            for (id, value) in &all.context("oauth2.inline_keys must be a JSON object")? {
-                let key = value
-                    .as_str()
-                    .map_or_else(|| Key::from_jwk(id, value), |text| Key::from_text(id, text));
-                fixed.retain(|key| key.id != *id);
-                fixed.push(key.with_context(|| {
-                    format!("oauth2.inline_keys (key_config.signing_keys): {id}")
-                })?);
-            }
-        }
-        let provider = settings
-            .has_provider()
-            .then(|| Provider::new(settings))
-            .transpose()?;
+        let configured_keys = read_configured_keys(settings)?;
+        let provider = if settings.has_provider() {
+            Some(Provider::new(settings)?)
+        } else {
+            None
+        };
         Ok(Self {
             settings: settings.clone(),
-            fixed,
+            configured_keys,
             provider,
         })
     }
 
-    async fn check(&self, token: &str, trace: &Trace) -> Result<Principal, Denial> {
-        let (id, algorithm) = self.header(token, trace).map_err(Denial::Refused)?;
-        let fetched;
+    /// Checks a token's header, then its signature, then its claims, and returns whom it stands
+    /// for.
+    async fn check_token(&self, token: &str, trace: &Trace) -> Result<Principal, Denial> {
+        let header = self.check_header(token, trace)?;
+        let id = &header.key_id;
+
+        let is_configured = self.configured_keys.iter().any(|key| key.id == *id);
+        let provider_keys;
         let (keys, origin) = match &self.provider {
-            Some(provider) if self.fixed.iter().all(|key| key.id != id) => {
-                fetched = provider.keys_for(&id, token.len(), trace).await?;
-                (&*fetched, "provider's")
+            Some(provider) if !is_configured => {
+                provider_keys = provider.keys_for(id, token.len(), trace).await?;
+                (&*provider_keys, "provider's")
             }
-            _ => (&*self.fixed, "configured"),
+            _ => (&*self.configured_keys, "configured"),
         };
-        let ids = keys.iter().map(|key| &key.id);
-        trace.note(|| format!("the {origin} keys are {:?}", ids.collect::<Vec<_>>()));
-        let claims = verify(token, &id, algorithm, keys).map_err(Denial::Refused)?;
+        trace.note(|| {
+            let ids: Vec<_> = keys.iter().map(|key| &key.id).collect();
+            format!("the {origin} keys are {ids:?}")
+        });
+
+        let claims = verify_signature(token, &header, keys)?;
         trace.note(|| format!("the signature is valid for the {origin} key {id:?}"));
+
+        // If the clock is before 1970, every token with an expiry counts as expired.
         let now_s = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .map_or(u64::MAX, |since| since.as_secs());
-        claims::principal(&self.settings, &claims, now_s, trace).map_err(Denial::Refused)
+        Ok(claims::principal(&self.settings, &claims, now_s, trace)?)
     }
 
-    /// The id of the key that the token asks for, and its algorithm.
-    fn header(&self, token: &str, trace: &Trace) -> Result<(String, Algorithm), String> {
+    /// Checks a token's size, form and header, and returns the key id and algorithm that it names.
+    fn check_header(&self, token: &str, trace: &Trace) -> Result<TokenHeader, Refusal> {
         if token.len() > TOKEN_BYTES_MAX {
-            return Err(format!("the token has more than {TOKEN_BYTES_MAX} bytes"));
+            return Err(Refusal::TooLarge);
         }
-        let is_stray = |c: char| c.is_whitespace() || c == '"';
-        if token.contains(is_stray) && token.split(is_stray).any(|word| is_token(word.as_bytes())) {
-            return Err(
-                "the token has a line break, a space, quotes or another word around it".into(),
-            );
+        if is_token_within_other_text(token) {
+            return Err(Refusal::SurroundingText);
         }
         let header = jsonwebtoken::decode_header(token).map_err(|error| match error.kind() {
-            ErrorKind::Json(error) if error.is_data() => {
-                "the token is unsigned, or its algorithm or header is unknown"
-            }
-            _ => NO_TOKEN,
+            ErrorKind::Json(error) if error.is_data() => Refusal::UnknownHeader,
+            _ => Refusal::NotAToken,
         })?;
+
         let name = format!("{:?}", header.alg);
-        let allowed = &self.settings.algorithms;
         trace.note(|| match &header.kid {
             Some(id) => format!("the token names the algorithm {name} and the key {id:?}"),
             None => format!(
                 "the token names the algorithm {name} and no key, so oauth2.default_key applies"
             ),
         });
+        let allowed = &self.settings.algorithms;
         if !allowed.is_empty() && !allowed.contains(&name) {
-            return Err(format!(
-                "the token's algorithm {name} is not in oauth2.algorithms"
-            ));
+            return Err(Refusal::AlgorithmNotAllowed(header.alg));
         }
-        // RFC 7515, section 4.1.11.
+        // A critical extension that is not understood makes a token invalid (RFC 7515, 4.1.11).
         if header.crit.is_some() {
-            return Err("the token's header demands an extension with crit".into());
+            return Err(Refusal::CriticalExtension);
         }
-        Ok((
-            header
-                .kid
-                .unwrap_or_else(|| self.settings.default_key.clone()),
-            header.alg,
-        ))
+
+        let default_key = &self.settings.default_key;
+        Ok(TokenHeader {
+            key_id: header.kid.unwrap_or_else(|| default_key.clone()),
+            algorithm: header.alg,
+        })
     }
 }
 
-impl Backend for Tokens {
+impl Backend for TokenBackend {
     fn authenticate<'a>(
         &'a self,
         credentials: &'a Credentials,
@@ -148,31 +140,74 @@ impl Backend for Tokens {
             .password
             .as_ref()
             .and_then(|password| str::from_utf8(&password.0).ok());
-        Box::pin(self.check(token.unwrap_or_default(), trace))
+        Box::pin(self.check_token(token.unwrap_or_default(), trace))
     }
 }
 
-/// The token's claims, if the key with this id has signed them. Keys of different types may share
-/// an id.
-fn verify(token: &str, id: &str, algorithm: Algorithm, keys: &[Key]) -> Result<Value, String> {
-    let mut named = keys.iter().filter(|key| key.id == id);
-    let first = named.clone().next().ok_or_else(|| match id {
-        "" => "the token names no key, and oauth2.default_key is not set".to_owned(),
-        _ => format!(
-            "the token's key {id:?} is unknown; see oauth2.issuer, jwks_uri and signing_keys"
-        ),
-    })?;
-    let Some(key) = named.find(|key| key.algorithms.contains(&algorithm)) else {
-        return Err(format!(
-            "the token names {algorithm:?}, but the key {id:?} is for {:?}",
-            first.algorithms
-        ));
+/// Reads the keys of `oauth2.signing_keys` and `oauth2.inline_keys`. An inline key replaces a
+/// file's key with the same id.
+fn read_configured_keys(settings: &OAuth2) -> anyhow::Result<Vec<Key>> {
+    let mut keys = Vec::new();
+    for (id, path) in &settings.signing_keys {
+        let context = || format!("oauth2.signing_keys: {id}: {path}");
+        let text = std::fs::read_to_string(path).with_context(context)?;
+        keys.push(Key::from_text(id, &text).with_context(context)?);
+    }
+    if settings.inline_keys.is_empty() {
+        return Ok(keys);
+    }
+
+    // The parser's error is dropped, because it may quote a secret key.
+    let inline_keys: Map<String, Value> = serde_json::from_str(settings.inline_keys.reveal())
+        .ok()
+        .context("oauth2.inline_keys must be a JSON object")?;
+    for (id, value) in &inline_keys {
+        let parsed = match value.as_str() {
+            Some(text) => Key::from_text(id, text),
+            None => Key::from_jwk(id, value),
+        };
+        let context = || format!("oauth2.inline_keys (key_config.signing_keys): {id}");
+        keys.retain(|key| key.id != *id);
+        keys.push(parsed.with_context(context)?);
+    }
+    Ok(keys)
+}
+
+/// Whether a password is a token with whitespace, quotes or another word around it, as happens when
+/// a token is pasted.
+fn is_token_within_other_text(password: &str) -> bool {
+    let is_separator = |c: char| c.is_whitespace() || c == '"';
+    let mut words = password.split(is_separator);
+    password.contains(is_separator) && words.any(|word| is_token(word.as_bytes()))
+}
+
+/// Verifies the token's signature with the key that its header names, and only then decodes and
+/// returns the claims. Keys of different types may share an id.
+fn verify_signature(token: &str, header: &TokenHeader, keys: &[Key]) -> Result<Value, Refusal> {
+    let id = &header.key_id;
+    let algorithm = header.algorithm;
+
+    let mut keys_with_id = keys.iter().filter(|key| key.id == *id).peekable();
+    let Some(&first_key) = keys_with_id.peek() else {
+        if id.is_empty() {
+            return Err(Refusal::NoKeyId);
+        }
+        return Err(Refusal::UnknownKey { id: id.clone() });
+    };
+    let Some(key) = keys_with_id.find(|key| key.algorithms.contains(&algorithm)) else {
+        return Err(Refusal::WrongAlgorithm {
+            algorithm,
+            id: id.clone(),
+            key_algorithms: first_key.algorithms.clone(),
+        });
     };
     if !key.has_signed(token, algorithm) {
-        return Err(format!(
-            "the token's signature is not valid for the key {id:?}"
-        ));
+        return Err(Refusal::InvalidSignature { id: id.clone() });
     }
-    let claims = jsonwebtoken::dangerous::insecure_decode_claims(token).map(Value::Object);
-    claims.map_err(|_| "the token's claims are not a JSON object".into())
+
+    // "Insecure" only means that this call does not verify the signature again.
+    match jsonwebtoken::dangerous::insecure_decode_claims(token) {
+        Ok(claims) => Ok(Value::Object(claims)),
+        Err(_) => Err(Refusal::ClaimsNotAnObject),
+    }
 }

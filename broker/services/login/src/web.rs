@@ -17,13 +17,27 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use percent_encoding::percent_decode_str;
 use warren_cluster::tls::{Credentials, Settings};
 
-/// The key sets of large providers have some tens of KiB.
+/// The largest response body that is read. The key sets of large providers have some tens of KiB.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
 /// How often a request is sent if the server closes a kept connection just as it is used.
 const ATTEMPTS_MAX: usize = 3;
 
-/// Clones share their connections.
+/// Why a request got no response. No variant contains a URL's user, password or query.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The URL or a header is invalid.
+    #[error("the request cannot be made: {0}")]
+    InvalidRequest(hyper::http::Error),
+    /// The connection failed, or the response is malformed or too large.
+    #[error("{url}: {cause}")]
+    Transport { url: String, cause: String },
+    /// The whole response did not arrive in time.
+    #[error("{url}: no answer within {} ms", .timeout.as_millis())]
+    Timeout { url: String, timeout: Duration },
+}
+
+/// An HTTP and HTTPS client. Clones share one pool of connections.
 #[derive(Clone)]
 pub struct Client {
     pool: hyper_util::client::legacy::Client<Connector, Full<Bytes>>,
@@ -31,8 +45,12 @@ pub struct Client {
 }
 
 impl Client {
-    /// `timeout` is for a whole request, and `connect_timeout` for its TCP connection. Reads the
-    /// files that `tls` names.
+    /// Creates a client. `timeout` limits a whole request, and `connect_timeout` the opening of its
+    /// TCP connection.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate or key files that `tls` names cannot be read.
     pub fn new(
         tls: &Settings,
         timeout: Duration,
@@ -54,57 +72,61 @@ impl Client {
         })
     }
 
-    /// Adds `query` to that of the URL. Returns the status and the body. An error never has the
-    /// query.
-    pub async fn get(&self, url: &str, query: &[(&str, &str)]) -> Result<(u16, Bytes), String> {
-        self.send(Request::get(with_query(url, query)), String::new())
-            .await
+    /// Sends a GET request to `url`, with `query` added to the URL's own parameters. Returns the
+    /// response's status and body.
+    pub async fn get(&self, url: &str, query: &[(&str, &str)]) -> Result<(u16, Bytes), Error> {
+        let head = Request::get(with_query(url, query));
+        self.send(head, String::new()).await
     }
 
-    /// Sends a form, in the name of a page at `origin` if one is given. The result is as for
-    /// [`Client::get`].
+    /// Posts a URL-encoded form, with an `Origin` header if `origin` is given. Returns the
+    /// response's status and body.
     pub async fn post(
         &self,
         url: &str,
         origin: Option<&str>,
         form: &[(&str, &str)],
-    ) -> Result<(u16, Bytes), String> {
-        let head = Request::post(url).header("content-type", "application/x-www-form-urlencoded");
-        self.send(
-            origin
-                .into_iter()
-                .fold(head, |head, origin| head.header("origin", origin)),
-            encode(form),
-        )
-        .await
+    ) -> Result<(u16, Bytes), Error> {
+        let mut head =
+            Request::post(url).header("content-type", "application/x-www-form-urlencoded");
+        if let Some(origin) = origin {
+            head = head.header("origin", origin);
+        }
+        self.send(head, url_encode(form)).await
     }
 
-    /// Sends any request. The result is as for [`Client::get`].
+    /// Sends a request, and returns the response's status and body. A `user:password@` in the URL
+    /// is sent as basic authentication.
     pub async fn send(
         &self,
         head: hyper::http::request::Builder,
         body: String,
-    ) -> Result<(u16, Bytes), String> {
+    ) -> Result<(u16, Bytes), Error> {
         let mut head = head.header("user-agent", concat!("Warren/", env!("CARGO_PKG_VERSION")));
-        if let Some((login, _)) = head
-            .uri_ref()
-            .and_then(|uri| uri.authority()?.as_str().rsplit_once('@'))
-        {
-            let login = BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(login)));
-            head = head.header("authorization", format!("Basic {login}"));
+        if let Some(authorization) = head.uri_ref().and_then(basic_authorization) {
+            head = head.header("authorization", authorization);
         }
-        let request = head
-            .body(Full::from(body))
-            .map_err(|error| format!("the request cannot be made: {error}"))?;
-        let failure = match tokio::time::timeout(self.timeout, self.exchange(&request)).await {
-            Ok(Ok(answer)) => return Ok(answer),
-            Ok(Err(error)) => error.root_cause().to_string(),
-            Err(_) => format!("no answer within {} ms", self.timeout.as_millis()),
-        };
-        Err(format!("{}: {failure}", shown(request.uri())))
+        let request = head.body(Full::from(body)).map_err(Error::InvalidRequest)?;
+
+        match tokio::time::timeout(self.timeout, self.send_with_retries(&request)).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(error)) => Err(Error::Transport {
+                url: redact_url(request.uri()),
+                cause: error.root_cause().to_string(),
+            }),
+            Err(_) => Err(Error::Timeout {
+                url: redact_url(request.uri()),
+                timeout: self.timeout,
+            }),
+        }
     }
 
-    async fn exchange(&self, request: &Request<Full<Bytes>>) -> anyhow::Result<(u16, Bytes)> {
+    /// Sends the request and reads the response. A request that fails on an open connection is
+    /// repeated; a failure to connect is final.
+    async fn send_with_retries(
+        &self,
+        request: &Request<Full<Bytes>>,
+    ) -> anyhow::Result<(u16, Bytes)> {
         let mut attempts = 1;
         let (head, body) = loop {
             match self.pool.request(request.clone()).await {
@@ -120,26 +142,30 @@ impl Client {
     }
 }
 
-fn encode(pairs: &[(&str, &str)]) -> String {
+/// The `Authorization` header for the `user:password@` in a URL, if the URL has one.
+fn basic_authorization(uri: &Uri) -> Option<String> {
+    let (user_info, _host) = uri.authority()?.as_str().rsplit_once('@')?;
+    let decoded: Vec<u8> = percent_decode_str(user_info).collect();
+    Some(format!("Basic {}", BASE64_STANDARD.encode(decoded)))
+}
+
+fn url_encode(pairs: &[(&str, &str)]) -> String {
     form_urlencoded::Serializer::new(String::new())
         .extend_pairs(pairs)
         .finish()
 }
 
-/// The URL with these further parameters.
+/// Appends the parameters in `query` to a URL, which may have parameters already.
 pub fn with_query(url: &str, query: &[(&str, &str)]) -> String {
-    match query {
-        [] => url.to_owned(),
-        _ => format!(
-            "{url}{}{}",
-            if url.contains('?') { '&' } else { '?' },
-            encode(query)
-        ),
+    if query.is_empty() {
+        return url.to_owned();
     }
+    let separator = if url.contains('?') { '&' } else { '?' };
+    format!("{url}{separator}{}", url_encode(query))
 }
 
-/// The URL without its user and its query, which may have secrets.
-pub(crate) fn shown(uri: &Uri) -> String {
+/// Formats a URL for errors and traces: without its user and its query, which may hold secrets.
+pub(crate) fn redact_url(uri: &Uri) -> String {
     let address = uri
         .authority()
         .and_then(|authority| authority.as_str().rsplit('@').next())
@@ -151,11 +177,12 @@ pub(crate) fn shown(uri: &Uri) -> String {
     )
 }
 
+/// Opens the pool's connections: plain TCP for `http` URLs, and TLS for all others.
 #[derive(Clone)]
 struct Connector {
     tcp: HttpConnector,
     tls: Credentials,
-    /// The pool may go on with a handshake after its request has ended.
+    /// The limit for a TLS handshake, which the pool may continue after its request has ended.
     timeout: Duration,
 }
 
@@ -179,18 +206,18 @@ impl tower::Service<Uri> for Connector {
             if uri.scheme_str() == Some("http") {
                 return Ok(Socket(Box::pin(socket)));
             }
-            crate::reload(&tls).await;
-            let handshake = tls.connect(
-                uri.host().unwrap_or_default().trim_matches(['[', ']']),
-                socket.into_inner(),
-            );
-            Ok(Socket(Box::pin(TokioIo::new(
-                tokio::time::timeout(timeout, handshake).await??,
-            ))))
+
+            crate::reload_certificates(&tls).await;
+            // A URL has an IPv6 address in brackets.
+            let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+            let handshake = tls.connect(host, socket.into_inner());
+            let stream = tokio::time::timeout(timeout, handshake).await??;
+            Ok(Socket(Box::pin(TokioIo::new(stream))))
         })
     }
 }
 
+/// Joins the traits that a [`Socket`] needs, so that they fit into one trait object.
 trait Stream: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Stream for T {}

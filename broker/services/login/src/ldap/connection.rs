@@ -8,6 +8,7 @@
 //! does not expect. So the relay bounds size and depth, and panics are contained. All of it runs
 //! within the caller's task.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -23,26 +24,49 @@ use warren_directory::contain::contain_future;
 
 use super::directory::{Account, Search};
 
-/// For all messages that answer one request. It is enough for several thousand DNs.
+/// The limit for all messages that answer one request. It is enough for several thousand DNs.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// The values of an entry's attributes are at the sixth level.
+
+/// The deepest nesting of BER elements in a message. The values of an entry's attributes are at the
+/// sixth level.
 const DEPTH_MAX: usize = 8;
-/// The extended request of RFC 4511, 4.14.1.
+
+/// The encoded StartTLS request (RFC 4511, 4.14.1).
 const START_TLS: &[u8] = b"\x30\x1d\x02\x01\x01\x77\x18\x80\x161.3.6.1.4.1.1466.20037";
-/// The attribute that asks for no attributes.
+
+/// The attribute name with which a search asks for no attributes.
 const NO_ATTRIBUTES: &str = "1.1";
+
 const CLOSED: &str = "the server has closed the connection";
 
-/// It must be dropped after a request that has failed or was cancelled.
+/// The BER tag of a sequence, which every LDAP message is.
+const SEQUENCE_TAG: u8 = 0x30;
+
+/// The bit of a BER tag that says that the element consists of further elements.
+const CONSTRUCTED_BIT: u8 = 0x20;
+
+/// A BER length byte from this value on says how many further bytes hold the length.
+const LONG_LENGTH: u8 = 0x80;
+
+/// A BER element begins with a tag and a length byte.
+const SHORT_HEADER_LEN: usize = 2;
+
+/// The encoded message id 0, which only a notice of disconnection has.
+const DISCONNECTION_MESSAGE_ID: [u8; 3] = [2, 1, 0];
+
+/// A connection to an LDAP server. It must be dropped after a request that has failed or was
+/// cancelled.
 pub(super) struct Connection {
     ldap: ldap3::Ldap,
-    /// Moves the bytes. It ends with the connection.
+    /// Moves bytes between `ldap` and the server while it is polled. It ends with the connection.
     driver: BoxFuture<'static, Result<()>>,
     /// What the server may still send for the current request.
     bytes_left: Arc<AtomicUsize>,
 }
 
 impl Connection {
+    /// Connects to a server. With `tls`, the handshake follows at once, or after a StartTLS request
+    /// if `use_starttls` is set.
     pub(super) async fn open(
         address: &Address,
         tls: Option<&Credentials>,
@@ -51,8 +75,9 @@ impl Connection {
         let mut socket = TcpStream::connect((address.host(), address.port())).await?;
         socket.set_nodelay(true)?;
         let Some(tls) = tls else {
-            return Self::over(socket).await;
+            return Self::from_stream(socket).await;
         };
+
         if use_starttls {
             socket.write_all(START_TLS).await?;
             // There is no buffer, so nothing that follows the answer can pass for having come
@@ -63,25 +88,30 @@ impl Connection {
                 "the server refuses StartTLS"
             );
         }
-        crate::reload(tls).await;
-        Self::over(
-            tls.connect(address.host(), socket)
-                .await
-                .map_err(|error| anyhow!("TLS failed: {error}"))?,
-        )
-        .await
+
+        crate::reload_certificates(tls).await;
+        let stream = tls
+            .connect(address.host(), socket)
+            .await
+            .map_err(|error| anyhow!("TLS failed: {error}"))?;
+        Self::from_stream(stream).await
     }
 
-    async fn over(server: impl AsyncRead + AsyncWrite + Send + 'static) -> Result<Self> {
-        let (ours, theirs) = UnixStream::pair()?;
-        let settings = LdapConnSettings::new().set_std_stream(StdStream::Unix(theirs.into_std()?));
+    /// Sets `ldap3` up on one end of a socket pair, and relays the other end to `server`.
+    async fn from_stream(server: impl AsyncRead + AsyncWrite + Send + 'static) -> Result<Self> {
+        let (relay_end, library_end) = UnixStream::pair()?;
+        let library_stream = StdStream::Unix(library_end.into_std()?);
+        let settings = LdapConnSettings::new().set_std_stream(library_stream);
         let (library, ldap) = LdapConnAsync::with_settings(settings, "ldapi://relay").await?;
+
         let bytes_left = Arc::new(AtomicUsize::new(0));
-        let relay = relay(ours, server, Arc::clone(&bytes_left));
+        let relay = relay(relay_end, server, Arc::clone(&bytes_left));
         let driver = Box::pin(async {
             // When the relay ends, the library still gets the answers that came before.
-            let (relayed, driven) = tokio::join!(relay, library.drive());
-            relayed.and_then(|()| Ok(driven?))
+            let (relay_result, library_result) = tokio::join!(relay, library.drive());
+            relay_result?;
+            library_result?;
+            anyhow::Ok(())
         });
         Ok(Self {
             ldap,
@@ -90,12 +120,15 @@ impl Connection {
         })
     }
 
+    /// Makes a simple bind. A wrong password is no error here: the result's code says so.
     pub(super) async fn bind(&mut self, account: &Account) -> Result<LdapResult> {
         let mut ldap = self.ldap.clone();
-        self.drive(ldap.simple_bind(&account.name, account.password.reveal()))
+        self.run_request(ldap.simple_bind(&account.name, account.password.reveal()))
             .await
     }
 
+    /// Runs a search, and returns the server's result with the entries, but no references to other
+    /// servers.
     pub(super) async fn search(
         &mut self,
         search: Search<'_>,
@@ -103,24 +136,25 @@ impl Connection {
         let mut ldap = self.ldap.clone();
         let filter = search.filter();
         let attributes = [search.attribute.unwrap_or(NO_ATTRIBUTES).to_owned()];
-        self.drive(Box::pin(async {
+        self.run_request(Box::pin(async {
             // `Ldap::search` would keep the id of each request for as long as the connection lives.
             let mut stream = ldap
                 .streaming_search(search.base, search.scope, &filter, attributes)
                 .await?;
             let mut entries = Vec::new();
             while let Some(entry) = stream.next().await? {
-                entries.extend(
-                    (!entry.is_ref() && !entry.is_intermediate())
-                        .then(|| SearchEntry::construct(entry)),
-                );
+                if !entry.is_ref() && !entry.is_intermediate() {
+                    entries.push(SearchEntry::construct(entry));
+                }
             }
             Ok((stream.finish().await, entries))
         }))
         .await
     }
 
-    async fn drive<T>(
+    /// Awaits a request of `ldap3` while it moves the connection's bytes. A panic in the library
+    /// becomes an error.
+    async fn run_request<T>(
         &mut self,
         request: impl Future<Output = ldap3::result::Result<T>>,
     ) -> Result<T> {
@@ -129,14 +163,19 @@ impl Connection {
             let mut request = Box::pin(request);
             // The library's errors may contain the request, with its password, in their `Debug`
             // form.
-            let end = tokio::select! {
+            let driver_result = tokio::select! {
                 answer = &mut request => return answer.map_err(|error| anyhow!("{error}")),
-                end = &mut self.driver => end,
+                driver_result = &mut self.driver => driver_result,
             };
+
+            // The connection has ended, and a finished future must not be polled again. The answer
+            // may have arrived before the end.
             self.driver = Box::pin(async { Ok(()) });
-            request
-                .await
-                .map_err(|_| end.err().unwrap_or_else(|| anyhow!(CLOSED)))
+            match (request.await, driver_result) {
+                (Ok(answer), _) => Ok(answer),
+                (Err(_), Err(error)) => Err(error),
+                (Err(_), Ok(())) => Err(anyhow!(CLOSED)),
+            }
         };
         contain_future(Box::pin(exchange))
             .await
@@ -144,6 +183,8 @@ impl Connection {
     }
 }
 
+/// Copies requests from the library to the server, and checked messages back, until either side
+/// closes or a message is rejected.
 async fn relay(
     mut library: UnixStream,
     server: impl AsyncRead + AsyncWrite,
@@ -152,32 +193,41 @@ async fn relay(
     let (mut from_library, mut to_library) = library.split();
     let (from_server, mut to_server) = tokio::io::split(server);
     let mut from_server = BufReader::new(from_server);
-    let answers = async {
+    let relay_answers = async {
         loop {
-            to_library
-                .write_all(&read_message(&mut from_server, &bytes_left).await?)
-                .await?;
+            let message = read_message(&mut from_server, &bytes_left).await?;
+            to_library.write_all(&message).await?;
         }
     };
     tokio::select! {
-        end = answers => end,
-        end = tokio::io::copy(&mut from_library, &mut to_server) => Ok(end.map(drop)?),
+        result = relay_answers => result,
+        result = tokio::io::copy(&mut from_library, &mut to_server) => {
+            result?;
+            Ok(())
+        }
     }
 }
 
-/// Reads exactly one message, and takes its size from `bytes_left`.
+/// Reads exactly one LDAP message, and subtracts its size from `bytes_left`. Rejects a message that
+/// exceeds `bytes_left`, is malformed or too deeply nested, or announces a disconnection.
 async fn read_message(
     server: &mut (impl AsyncRead + Unpin),
     bytes_left: &AtomicUsize,
 ) -> Result<Vec<u8>> {
-    let mut message = vec![0; 2];
+    let mut message = vec![0; SHORT_HEADER_LEN];
     server.read_exact(&mut message).await.context(CLOSED)?;
-    ensure!(message[0] == 0x30, "the answer is not LDAP");
-    message.resize(2 + usize::from(message[1].saturating_sub(0x80)), 0);
-    server.read_exact(&mut message[2..]).await.context(CLOSED)?;
-    let fits = |(_, end): &(usize, usize)| *end <= bytes_left.load(Relaxed);
-    let (start, end) = content_range(&message)
-        .filter(fits)
+    ensure!(message[0] == SEQUENCE_TAG, "the answer is not LDAP");
+
+    let length_bytes = usize::from(message[1].saturating_sub(LONG_LENGTH));
+    message.resize(SHORT_HEADER_LEN + length_bytes, 0);
+    server
+        .read_exact(&mut message[SHORT_HEADER_LEN..])
+        .await
+        .context(CLOSED)?;
+
+    // The length is checked before anything is allocated for it.
+    let Range { start, end } = content_range(&message)
+        .filter(|content| content.end <= bytes_left.load(Relaxed))
         .context("the answer is too large")?;
     bytes_left.fetch_sub(end, Relaxed);
     message.resize(end, 0);
@@ -185,51 +235,55 @@ async fn read_message(
         .read_exact(&mut message[start..])
         .await
         .context(CLOSED)?;
+
     ensure!(
         is_well_formed(&message, DEPTH_MAX),
         "the answer is malformed"
     );
-    // Only a notice of disconnection has the id 0.
-    ensure!(!message[start..].starts_with(&[2, 1, 0]), CLOSED);
+    let is_disconnection = message[start..].starts_with(&DISCONNECTION_MESSAGE_ID);
+    ensure!(!is_disconnection, CLOSED);
     Ok(message)
 }
 
-/// Where the content of the first BER element begins and ends, by its header.
-fn content_range(bytes: &[u8]) -> Option<(usize, usize)> {
-    let first = usize::from(*bytes.get(1)?);
-    let Some(digits) = first.checked_sub(0x80) else {
-        return Some((2, 2 + first));
-    };
-    let append = |len: usize, digit: &u8| Some(len.checked_mul(256)? + usize::from(*digit));
-    let start = 2 + digits;
-    Some((
-        start,
-        bytes
-            .get(2..start)?
-            .iter()
-            .try_fold(0, append)?
-            .checked_add(start)?,
-    ))
+/// Where the content of the first BER element is, according to the element's header. `None` if the
+/// header is incomplete or its length overflows.
+fn content_range(bytes: &[u8]) -> Option<Range<usize>> {
+    let length_byte = *bytes.get(1)?;
+    if length_byte < LONG_LENGTH {
+        return Some(SHORT_HEADER_LEN..SHORT_HEADER_LEN + usize::from(length_byte));
+    }
+
+    let start = SHORT_HEADER_LEN + usize::from(length_byte - LONG_LENGTH);
+    let mut len: usize = 0;
+    for byte in bytes.get(SHORT_HEADER_LEN..start)? {
+        len = len.checked_mul(256)? + usize::from(*byte);
+    }
+    Some(start..len.checked_add(start)?)
 }
 
-/// The content of the first element, and the elements after it.
-fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (start, end) = content_range(bytes)?;
+/// Returns the content of the first BER element, and the elements after it.
+fn split_first_element(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let Range { start, end } = content_range(bytes)?;
     Some((bytes.get(start..end)?, &bytes[end..]))
 }
 
-fn is_well_formed(mut elements: &[u8], depth: usize) -> bool {
-    while let Some((content, rest)) = split(elements) {
-        let is_constructed = elements[0] & 0x20 != 0;
-        if is_constructed && (depth == 0 || !is_well_formed(content, depth - 1)) {
+/// Whether the bytes are whole BER elements, nested at most `depth_max` levels deep.
+fn is_well_formed(mut elements: &[u8], depth_max: usize) -> bool {
+    while let Some((content, following_elements)) = split_first_element(elements) {
+        let is_constructed = elements[0] & CONSTRUCTED_BIT != 0;
+        if is_constructed && (depth_max == 0 || !is_well_formed(content, depth_max - 1)) {
             return false;
         }
-        elements = rest;
+        elements = following_elements;
     }
     elements.is_empty()
 }
 
+/// The bytes of the result code in an encoded response. Success is a single 0.
 fn result_code(message: &[u8]) -> Option<&[u8]> {
-    let (_id, response) = split(split(message)?.0)?;
-    Some(split(split(response)?.0)?.0)
+    let (message_fields, _) = split_first_element(message)?;
+    let (_message_id, response) = split_first_element(message_fields)?;
+    let (response_fields, _) = split_first_element(response)?;
+    let (code, _) = split_first_element(response_fields)?;
+    Some(code)
 }

@@ -10,38 +10,38 @@ pub(super) trait Directory: Send {
     /// Sets who makes the following searches. Without an account, they fail.
     fn act_as(&mut self, account: Account);
 
-    /// The same, and checks the account's password at once.
+    /// Binds as `account` at once, which checks its password. The following searches use it.
     fn bind(&mut self, account: Account) -> impl Future<Output = Result<(), Denial>> + Send;
 
-    /// All entries that the server has found. References to other servers are left out.
+    /// Returns all entries that the server finds. References to other servers are left out.
     fn search(
         &mut self,
         search: Search<'_>,
     ) -> impl Future<Output = Result<Vec<SearchEntry>, Denial>> + Send;
 
-    /// An entry that must exist.
+    /// Reads the entry `dn`, with the values of `attribute` if one is given. A missing or hidden
+    /// entry is a refusal.
     fn read(
         &mut self,
         dn: &str,
         attribute: Option<&str>,
     ) -> impl Future<Output = Result<SearchEntry, Denial>> + Send {
         async move {
-            let mut found = self
-                .search(Search {
-                    base: dn,
-                    scope: Scope::Base,
-                    having: None,
-                    attribute,
-                })
-                .await?;
-            found
+            let search = Search {
+                base: dn,
+                scope: Scope::Base,
+                condition: None,
+                attribute,
+            };
+            let mut entries = self.search(search).await?;
+            entries
                 .pop()
                 .ok_or_else(|| Denial::Refused(format!("the entry '{dn}' cannot be read")))
         }
     }
 }
 
-/// What a simple bind sends. The default is anonymous.
+/// The name and the password for a simple bind. The default is the anonymous account.
 #[derive(Debug, Default)]
 pub(super) struct Account {
     pub(super) name: String,
@@ -49,13 +49,13 @@ pub(super) struct Account {
 }
 
 impl Account {
-    /// Servers accept a bind without a name or a password as anonymous (RFC 4513, 5.1), and some
-    /// end a password at NUL.
+    /// The account of a user who logs in. Refuses an empty name or password, because servers accept
+    /// such a bind as anonymous (RFC 4513, 5.1), and a password with a NUL, at which some end it.
     pub(super) fn user(name: &str, password: &Password) -> Result<Self, Denial> {
+        if name.trim().is_empty() {
+            return Err(Denial::Refused("the name for the bind is empty".into()));
+        }
         match str::from_utf8(&password.0) {
-            _ if name.trim().is_empty() => {
-                Err(Denial::Refused("the name for the bind is empty".into()))
-            }
             Ok(text) if !text.is_empty() && !text.contains('\0') => Ok(Self {
                 name: name.to_owned(),
                 password: Secret::new(text),
@@ -67,19 +67,22 @@ impl Account {
     }
 }
 
+/// The parameters of an LDAP search.
 #[derive(Clone, Copy)]
 pub(super) struct Search<'a> {
+    /// The DN at which the search starts.
     pub(super) base: &'a str,
     pub(super) scope: Scope,
     /// An attribute, and a value that the entries must have for it.
-    pub(super) having: Option<(&'a str, &'a str)>,
-    /// What is returned beside the DNs.
+    pub(super) condition: Option<(&'a str, &'a str)>,
+    /// The attribute whose values are returned beside the DNs.
     pub(super) attribute: Option<&'a str>,
 }
 
 impl Search<'_> {
+    /// The search filter for `condition`. The value is escaped, so it cannot change the filter.
     pub(super) fn filter(&self) -> String {
-        match self.having {
+        match self.condition {
             Some((attribute, value)) => format!("({attribute}={})", ldap_escape(value)),
             None => "(objectClass=*)".into(),
         }

@@ -5,133 +5,188 @@ use ldap3::dn_escape;
 use warren_config::auth::ldap::{Piece, Template};
 use warren_machines::auth::Denial;
 
-/// The variables that one check has, with their values.
-pub(super) struct Variables<'a>(pub(super) Vec<(&'static str, &'a str)>);
+/// The variables of one login or permission check, such as `${username}`, with their values.
+pub(super) struct Variables<'a> {
+    values: Vec<(&'static str, &'a str)>,
+}
+
+/// How a variable's value is escaped when it is filled into a template.
+#[derive(Clone, Copy)]
+enum Escaping {
+    Verbatim,
+    Dn,
+    Regex,
+}
 
 impl<'a> Variables<'a> {
-    pub(super) fn of_user(name: &'a str) -> Self {
-        match name.split_once('\\') {
-            Some((domain, user))
-                if !domain.is_empty() && !user.is_empty() && !user.contains('\\') =>
-            {
-                Self(vec![
-                    ("username", name),
-                    ("ad_domain", domain),
-                    ("ad_user", user),
-                ])
-            }
-            _ => Self(vec![("username", name)]),
+    /// Creates the variable `username`, and for a name like `DOMAIN\user` also `ad_domain` and
+    /// `ad_user`.
+    pub(super) fn for_user(name: &'a str) -> Self {
+        let mut variables = Self {
+            values: vec![("username", name)],
+        };
+        if let Some((domain, user)) = name.split_once('\\')
+            && !domain.is_empty()
+            && !user.is_empty()
+            && !user.contains('\\')
+        {
+            variables.add("ad_domain", domain);
+            variables.add("ad_user", user);
+        }
+        variables
+    }
+
+    pub(super) fn add(&mut self, name: &'static str, value: &'a str) {
+        self.values.push((name, value));
+    }
+
+    /// Adds the variables that say which permission is asked for on which resource.
+    pub(super) fn add_resource(&mut self, kind: &'a str, name: &'a str, permission: &'a str) {
+        self.add("resource", kind);
+        self.add("name", name);
+        self.add("permission", permission);
+    }
+
+    /// Returns a variable's value. A variable that this check does not have is a refusal.
+    pub(super) fn get(&self, name: &str) -> Result<&'a str, Denial> {
+        match self.values.iter().find(|(variable, _)| *variable == name) {
+            Some((_, value)) => Ok(value),
+            None => Err(Denial::Refused(format!("${{{name}}} has no value here"))),
         }
     }
 
-    pub(super) fn get(&self, name: &str) -> Result<&'a str, Denial> {
-        let found = self.0.iter().find(|(own, _)| *own == name);
-        found
-            .map(|(_, value)| *value)
-            .ok_or_else(|| Denial::Refused(format!("${{{name}}} has no value here")))
+    /// Fills in a template for a plain text. Nothing is escaped.
+    pub(super) fn fill_text(&self, template: &Template) -> Result<String, Denial> {
+        self.fill(template, Escaping::Verbatim)
     }
 
-    pub(super) fn text(&self, template: &Template) -> Result<String, Denial> {
-        self.fill(template, |_, _, value| value.to_owned())
-    }
+    /// Fills in a template for a DN. All values are escaped but `user_dn`, which is a DN already.
+    pub(super) fn fill_dn(&self, template: &Template) -> Result<String, Denial> {
+        let dn = self.fill(template, Escaping::Dn)?;
 
-    pub(super) fn dn(&self, template: &Template) -> Result<String, Denial> {
-        let dn = self.fill(template, |_, name, value| {
-            if name == "user_dn" {
-                value.into()
-            } else {
-                dn_escape(value).into()
-            }
-        })?;
         // The empty DN is the server's own entry, which always exists.
         if dn.is_empty() {
-            Err(Denial::Refused("the DN is empty".into()))
-        } else {
-            Ok(dn)
+            return Err(Denial::Refused("the DN is empty".into()));
         }
+        Ok(dn)
     }
 
-    /// A DN, or a name that has no escapes, such as `DOMAIN\user` or `user@domain`.
-    pub(super) fn user(&self, template: &Template) -> Result<String, Denial> {
+    /// Fills in a template for the name in a bind: a DN, or a name that has no escapes, such as
+    /// `DOMAIN\user` or `user@domain`.
+    pub(super) fn fill_bind_name(&self, template: &Template) -> Result<String, Denial> {
         if template.example().contains('=') {
-            self.dn(template)
+            self.fill_dn(template)
         } else {
-            self.text(template)
+            self.fill_text(template)
         }
     }
 
-    pub(super) fn expression(&self, template: &Template) -> Result<String, Denial> {
-        self.fill(template, |before, _, value| {
-            let escape = |c: char| {
-                (c.is_ascii() && !c.is_ascii_alphanumeric())
-                    .then_some('\\')
-                    .into_iter()
-                    .chain([c])
-            };
-            let literal = value.chars().flat_map(escape).collect();
-            // Between `\Q` and `\E`, backslashes would stand for themselves.
-            let before = before.replace(r"\\", "");
-            if before.rfind(r"\Q") > before.rfind(r"\E") {
-                format!(r"\E{literal}\Q")
-            } else {
-                literal
-            }
-        })
+    /// Fills in a template for a regular expression, in which each value only matches itself.
+    pub(super) fn fill_regex(&self, template: &Template) -> Result<String, Denial> {
+        self.fill(template, Escaping::Regex)
     }
 
-    /// `escape` gets the text so far, a variable's name and its value.
-    fn fill(
-        &self,
-        template: &Template,
-        escape: fn(&str, &str, &str) -> String,
-    ) -> Result<String, Denial> {
-        let mut filled = String::new();
-        for piece in &template.0 {
+    fn fill(&self, template: &Template, escaping: Escaping) -> Result<String, Denial> {
+        let Template(pieces) = template;
+        let mut output = String::new();
+        for piece in pieces {
             match piece {
-                Piece::Text(text) => filled.push_str(text),
-                Piece::Variable(name) => filled.push_str(&escape(&filled, name, self.get(name)?)),
+                Piece::Text(text) => output.push_str(text),
+                Piece::Variable(name) => {
+                    let name: &str = name;
+                    let value = self.get(name)?;
+                    match escaping {
+                        Escaping::Verbatim => output.push_str(value),
+                        Escaping::Dn if name == "user_dn" => output.push_str(value),
+                        Escaping::Dn => output.push_str(&dn_escape(value)),
+                        Escaping::Regex => push_regex_literal(&mut output, value),
+                    }
+                }
             }
         }
-        Ok(filled)
+        Ok(output)
     }
 }
 
-/// The user in `DOMAIN\user` or `user@domain`.
-pub(super) fn without_domain(name: &str) -> &str {
-    name.rsplit('\\')
-        .next()
-        .and_then(|user| user.split('@').next())
-        .unwrap_or(name)
+/// Appends `value` to a regular expression, escaped so that it only matches itself.
+fn push_regex_literal(regex: &mut String, value: &str) {
+    // Between `\Q` and `\E`, backslashes would stand for themselves. So an open quotation is ended
+    // before the value, and resumed after it.
+    let without_escaped_backslashes = regex.replace(r"\\", "");
+    let last_quotation_start = without_escaped_backslashes.rfind(r"\Q");
+    let last_quotation_end = without_escaped_backslashes.rfind(r"\E");
+    let is_in_quotation = last_quotation_start > last_quotation_end;
+
+    if is_in_quotation {
+        regex.push_str(r"\E");
+    }
+    for c in value.chars() {
+        if c.is_ascii() && !c.is_ascii_alphanumeric() {
+            regex.push('\\');
+        }
+        regex.push(c);
+    }
+    if is_in_quotation {
+        regex.push_str(r"\Q");
+    }
 }
 
-/// A DN in a form for comparisons: its attributes and values without escapes, case and outer
-/// spaces, each with the separator after it.
-pub(super) fn dn_parts(dn: &str) -> Vec<(String, u8)> {
-    let digit = |byte: &u8| u8::try_from(char::from(*byte).to_digit(16)?).ok();
-    let dn = format!("{dn},");
+/// Returns `user` for `DOMAIN\user` or `user@domain`, and any other name as it is.
+pub(super) fn without_domain(name: &str) -> &str {
+    let after_domain = name.rsplit_once('\\').map_or(name, |(_, user)| user);
+    match after_domain.split_once('@') {
+        Some((user, _domain)) => user,
+        None => after_domain,
+    }
+}
+
+/// An attribute's name or value in a DN, normalized for comparisons.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DnPart {
+    /// In lower case, without escapes and outer spaces.
+    pub(super) text: String,
+    /// The `=`, `,` or `+` after the part.
+    separator: u8,
+}
+
+/// Splits a DN into its attributes' names and values, which alternate. Two spellings of one DN that
+/// differ in case, escapes or outer spaces give equal parts.
+pub(super) fn dn_parts(dn: &str) -> Vec<DnPart> {
+    // With a final comma, the last part ends like all others.
+    let terminated_dn = format!("{dn},");
+    let mut input = terminated_dn.as_bytes();
+
     let mut parts = Vec::new();
-    let mut part = Vec::new();
-    let mut rest = dn.as_bytes();
-    while let Some(&byte) = rest.split_off_first() {
+    let mut current_part = Vec::new();
+    while let Some(&byte) = input.split_off_first() {
         let is_value = parts.len() % 2 == 1;
-        match (
-            byte,
-            rest.first()
-                .and_then(digit)
-                .zip(rest.get(1).and_then(digit)),
-        ) {
-            (b'\\', Some((high, low))) => {
-                part.push(high * 16 + low);
-                rest = &rest[2..];
+        match byte {
+            // A backslash is followed by two hexadecimal digits, or by the character itself.
+            b'\\' => {
+                if let Some(escaped) = leading_hex_byte(input) {
+                    current_part.push(escaped);
+                    input = &input[2..];
+                } else if let Some(&escaped) = input.split_off_first() {
+                    current_part.push(escaped);
+                }
             }
-            (b'\\', None) => part.extend(rest.split_off_first()),
-            (b'=', _) if is_value => part.push(byte),
-            (b'=' | b',' | b'+', _) => {
-                parts.push((String::from_utf8_lossy(&part).trim().to_lowercase(), byte));
-                part.clear();
+            b'=' if is_value => current_part.push(byte),
+            b'=' | b',' | b'+' => {
+                parts.push(DnPart {
+                    text: String::from_utf8_lossy(&current_part).trim().to_lowercase(),
+                    separator: byte,
+                });
+                current_part.clear();
             }
-            _ => part.push(byte),
+            _ => current_part.push(byte),
         }
     }
     parts
+}
+
+/// The byte that the first two characters of `input` stand for, if both are hexadecimal digits.
+fn leading_hex_byte(input: &[u8]) -> Option<u8> {
+    let high = char::from(*input.first()?).to_digit(16)?;
+    let low = char::from(*input.get(1)?).to_digit(16)?;
+    u8::try_from(high * 16 + low).ok()
 }

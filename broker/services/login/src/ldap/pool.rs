@@ -4,10 +4,11 @@
 //! another check's bind. A server that has failed comes last until it answers again. A probe finds
 //! that out, so that no client waits for it.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ldap3::{LdapResult, Scope, SearchEntry};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use warren_cluster::tls::Credentials;
 use warren_config::Address;
@@ -21,6 +22,9 @@ use super::directory::{Account, Directory, Search};
 /// The pause between the probes of a server that has failed.
 const PROBE_PAUSE: Duration = Duration::from_secs(10);
 
+/// How often idle connections are closed, and a probe is considered.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+
 // Result codes: RFC 4511, appendix A.
 const SUCCESS: u32 = 0;
 const INAPPROPRIATE_AUTHENTICATION: u32 = 48;
@@ -29,7 +33,7 @@ const BUSY_OR_UNAVAILABLE: [u32; 2] = [51, 52];
 const ACCOUNT_REFUSED: [u32; 7] = [19, 32, 34, 48, 49, 50, 53];
 
 /// What Active Directory means by `data 52e` and the like in its answer to a bind.
-const ACTIVE_DIRECTORY: [(&str, &str); 10] = [
+const ACTIVE_DIRECTORY_CODES: [(&str, &str); 10] = [
     ("525", "there is no such user"),
     ("52e", "the name or the password is wrong"),
     (
@@ -45,148 +49,180 @@ const ACTIVE_DIRECTORY: [(&str, &str); 10] = [
     ("775", "the account is locked"),
 ];
 
+/// The configured LDAP servers, with their idle connections.
 pub(super) struct Pool {
     servers: Vec<Server>,
     tls: Option<Credentials>,
     use_starttls: bool,
-    /// The time for the last attempt at a request.
-    timeout: Duration,
-    /// The time for any other attempt. A check has enough for a kept connection and a new one to
-    /// each server.
-    patience: Duration,
+    /// The time limit for the last attempt at a request.
+    last_attempt_timeout: Duration,
+    /// The time limit for any earlier attempt. It is so short that a check has time for a kept
+    /// connection and for a new one to each server.
+    attempt_timeout: Duration,
+    /// For how long an unused connection is kept. With zero, none is kept.
     idle_timeout: Duration,
 }
 
 struct Server {
     address: Address,
-    state: Mutex<State>,
+    state: Mutex<ServerState>,
 }
 
 #[derive(Default)]
-struct State {
-    /// Each with the time of its last use, oldest first. There are no more than checks have run at
-    /// a time.
-    idle: Vec<(Instant, Connection)>,
-    /// When it has last failed, unless it has answered since.
-    failed: Option<Instant>,
+struct ServerState {
+    /// Oldest first. There are no more of them than checks have run at a time.
+    idle_connections: Vec<IdleConnection>,
+    /// When the server has last failed, unless it has answered since.
+    failed_at: Option<Instant>,
 }
 
-/// One check's use of the pool. It takes a connection only when it needs one.
-pub(super) struct Lease<'a> {
+struct IdleConnection {
+    connection: Connection,
+    last_used_at: Instant,
+}
+
+/// The [`Directory`] of one login or permission check. It takes a connection from the pool only
+/// when it needs one, and returns it when it is dropped.
+pub(super) struct PooledDirectory<'a> {
     pool: &'a Pool,
     trace: &'a Trace,
+    /// The account that makes the searches.
     account: Option<Account>,
-    /// A request takes the connection out while it runs, so that a cancelled one drops it.
-    held: Option<(&'a Server, Connection)>,
+    /// A request takes the connection out while it runs, so that a cancelled request drops it.
+    held_connection: Option<(&'a Server, Connection)>,
     /// Whether the held connection is bound as `account`.
     is_bound: bool,
-    /// The answer to all further requests, so that a check neither waits twice nor repeats a wrong
-    /// password.
+    /// The first failure. It answers all further requests, so that a check neither waits twice nor
+    /// repeats a wrong password.
     failure: Option<Denial>,
 }
 
+/// The entries that a search has found, or none for a bind without a search.
 type Answer = Result<Vec<SearchEntry>, Denial>;
 
 impl Pool {
-    /// `check_time` is the limit for a whole check. Reads the files for TLS.
+    /// Reads the files for TLS, and starts a maintenance task for each server. `check_timeout` is
+    /// the limit for a whole login or permission check.
     pub(super) fn new(
         options: &Options,
-        servers: &[Address],
-        check_time: Duration,
+        addresses: &[Address],
+        check_timeout: Duration,
     ) -> anyhow::Result<Arc<Self>> {
-        let uses_tls = options.use_ssl || options.use_starttls;
-        let timeout = Duration::from_millis(options.timeout_ms);
+        let tls = if options.use_ssl || options.use_starttls {
+            Some(Credentials::read_for_client(options.tls.clone())?)
+        } else {
+            None
+        };
+        let servers = addresses
+            .iter()
+            .map(|address| Server {
+                address: address.clone(),
+                state: Mutex::default(),
+            })
+            .collect();
+        let request_timeout = Duration::from_millis(options.timeout_ms);
+        let attempts_max = u32::try_from(addresses.len() + 1)?;
+
         let pool = Arc::new(Self {
-            servers: servers
-                .iter()
-                .map(|address| Server {
-                    address: address.clone(),
-                    state: Mutex::default(),
-                })
-                .collect(),
-            tls: uses_tls
-                .then(|| Credentials::read_for_client(options.tls.clone()))
-                .transpose()?,
+            servers,
+            tls,
             use_starttls: options.use_starttls,
-            timeout,
-            patience: timeout.min(check_time / u32::try_from(servers.len() + 1)?),
+            last_attempt_timeout: request_timeout,
+            attempt_timeout: request_timeout.min(check_timeout / attempts_max),
             idle_timeout: Duration::from_millis(options.idle_timeout_ms),
         });
-        for index in 0..servers.len() {
-            crate::RUNTIME.spawn(Self::maintain(Arc::downgrade(&pool), index));
+        for index in 0..addresses.len() {
+            crate::RUNTIME.spawn(Self::maintain_server(Arc::downgrade(&pool), index));
         }
         Ok(pool)
     }
 
-    pub(super) fn lease<'a>(&'a self, trace: &'a Trace) -> Lease<'a> {
-        Lease {
+    /// Returns the directory for one check. No connection is taken yet.
+    pub(super) fn directory<'a>(&'a self, trace: &'a Trace) -> PooledDirectory<'a> {
+        PooledDirectory {
             pool: self,
             trace,
             account: None,
-            held: None,
+            held_connection: None,
             is_bound: false,
             failure: None,
         }
     }
 
     async fn connect(&self, server: &Server) -> anyhow::Result<Connection> {
-        Box::pin(Connection::open(
-            &server.address,
-            self.tls.as_ref(),
-            self.use_starttls,
-        ))
-        .await
+        let opening = Connection::open(&server.address, self.tls.as_ref(), self.use_starttls);
+        Box::pin(opening).await
     }
 
-    /// Closes a server's idle connections, and probes it after a failure.
-    async fn maintain(pool: Weak<Self>, index: usize) {
+    /// Closes a server's connections that have been idle for too long, and probes the server after
+    /// a failure. Ends when the pool is dropped.
+    async fn maintain_server(pool: Weak<Self>, index: usize) {
         while let Some(pool) = pool.upgrade() {
             let server = &pool.servers[index];
-            server
-                .state()
-                .idle
-                .retain(|(used, _)| used.elapsed() < pool.idle_timeout);
-            if server
-                .state()
-                .failed
-                .is_some_and(|failed| failed.elapsed() >= PROBE_PAUSE)
-            {
-                let root = Search {
-                    base: "",
-                    scope: Scope::Base,
-                    having: None,
-                    attribute: None,
-                };
-                let probe = async { available(pool.connect(server).await?.search(root).await?.0) };
-                match timeout(pool.patience, probe).await {
-                    Ok(Ok(_)) => server.on_answer(),
-                    _ => server.state().failed = Some(Instant::now()),
+            server.close_connections_idle_for(pool.idle_timeout);
+
+            let is_probe_due = server
+                .failed_at()
+                .is_some_and(|failed_at| failed_at.elapsed() >= PROBE_PAUSE);
+            if is_probe_due {
+                match timeout(pool.attempt_timeout, pool.probe(server)).await {
+                    Ok(Ok(())) => server.on_answer(),
+                    _ => server.state.lock().failed_at = Some(Instant::now()),
                 }
             }
-            sleep(Duration::from_secs(1)).await;
+            sleep(MAINTENANCE_INTERVAL).await;
         }
+    }
+
+    /// Reads a server's root entry on a new connection. Any answer but "busy" or "unavailable" is a
+    /// success.
+    async fn probe(&self, server: &Server) -> anyhow::Result<()> {
+        let root_entry = Search {
+            base: "",
+            scope: Scope::Base,
+            condition: None,
+            attribute: None,
+        };
+        let mut connection = self.connect(server).await?;
+        let (result, _entries) = connection.search(root_entry).await?;
+        ensure_available(&result)
     }
 }
 
 impl Server {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn failed_at(&self) -> Option<Instant> {
+        self.state.lock().failed_at
     }
 
+    /// Takes the most recently used of the idle connections.
+    fn take_idle_connection(&self) -> Option<Connection> {
+        let idle = self.state.lock().idle_connections.pop()?;
+        Some(idle.connection)
+    }
+
+    fn close_connections_idle_for(&self, idle_timeout: Duration) {
+        let idle_connections = &mut self.state.lock().idle_connections;
+        idle_connections.retain(|idle| idle.last_used_at.elapsed() < idle_timeout);
+    }
+
+    /// Notes that the server works, and logs that if it had failed.
     fn on_answer(&self) {
-        if self.state().failed.take().is_some() {
+        let previous_failure = self.state.lock().failed_at.take();
+        if previous_failure.is_some() {
             tracing::info!(server = %self.address, "an LDAP server answers again");
         }
     }
 
+    /// Notes that the server has failed, and logs that unless it had failed already.
     fn on_failure(&self, reason: &str) {
-        if self.state().failed.replace(Instant::now()).is_none() {
+        let previous_failure = self.state.lock().failed_at.replace(Instant::now());
+        if previous_failure.is_none() {
             tracing::warn!(server = %self.address, reason, "an LDAP server has failed");
         }
     }
 }
 
-impl Directory for Lease<'_> {
+impl Directory for PooledDirectory<'_> {
     fn act_as(&mut self, account: Account) {
         self.account = Some(account);
         self.is_bound = false;
@@ -194,7 +230,8 @@ impl Directory for Lease<'_> {
 
     async fn bind(&mut self, account: Account) -> Result<(), Denial> {
         self.act_as(account);
-        self.request(None).await.map(drop)
+        self.request(None).await?;
+        Ok(())
     }
 
     async fn search(&mut self, search: Search<'_>) -> Answer {
@@ -202,10 +239,14 @@ impl Directory for Lease<'_> {
     }
 }
 
-impl<'a> Lease<'a> {
-    /// Binds if that is needed, and then searches.
+impl<'a> PooledDirectory<'a> {
+    /// Binds if that is needed, and then runs `search` if one is given. After one failure, all
+    /// requests fail at once.
     async fn request(&mut self, search: Option<Search<'_>>) -> Answer {
-        self.failure.clone().map_or(Ok(()), Err)?;
+        if let Some(failure) = &self.failure {
+            return Err(failure.clone());
+        }
+
         let answer = Box::pin(self.try_servers(search)).await;
         if let Err(failure @ Failed(_)) = &answer {
             self.failure = Some(failure.clone());
@@ -213,134 +254,153 @@ impl<'a> Lease<'a> {
         answer
     }
 
-    /// Tries a kept connection, and then a new one to each server.
+    /// Tries the request on a kept connection, and then on a new one to each server, until a server
+    /// answers.
     async fn try_servers(&mut self, search: Option<Search<'_>>) -> Answer {
-        let (mut untried, mut reasons): (Vec<&'a Server>, _) =
-            (self.pool.servers.iter().collect(), Vec::new());
-        while let Some(best) = (0..untried.len()).min_by_key(|index| untried[*index].state().failed)
-        {
-            let mut kept = self.held.take();
-            self.is_bound &= kept.is_some();
-            if kept.is_none() && reasons.is_empty() {
-                kept = untried[best]
-                    .state()
-                    .idle
-                    .pop()
-                    .map(|(_, connection)| (untried[best], connection));
+        let mut untried_servers: Vec<&'a Server> = self.pool.servers.iter().collect();
+        let mut failures = Vec::new();
+
+        while let Some(best) = best_server_index(&untried_servers) {
+            let mut kept = self.held_connection.take();
+            if kept.is_none() {
+                self.is_bound = false;
+                let is_first_attempt = failures.is_empty();
+                if is_first_attempt {
+                    let server = untried_servers[best];
+                    kept = server.take_idle_connection().map(|idle| (server, idle));
+                }
             }
-            let (server, kept) = kept.unzip();
-            let server = server.unwrap_or_else(|| untried.remove(best));
-            let is_new = kept.is_none();
-            let limit = if untried.is_empty() {
-                self.pool.timeout
-            } else {
-                self.pool.patience
+
+            // A server counts as tried only after an attempt on a new connection.
+            let (server, kept_connection) = match kept {
+                Some((server, connection)) => (server, Some(connection)),
+                None => (untried_servers.remove(best), None),
             };
-            let (reason, has_failed) =
-                match timeout(limit, self.attempt(server, kept, search)).await {
-                    Ok(Ok((connection, answer))) => {
-                        server.on_answer();
-                        self.held = Some((server, connection));
-                        return answer;
-                    }
-                    // Servers close the connections that are idle for too long.
-                    Ok(Err(error)) => (format!("{error:#}"), is_new),
-                    Err(_) => (format!("no answer within {} ms", limit.as_millis()), true),
-                };
-            server.state().idle.clear();
-            if has_failed {
+            let is_new_connection = kept_connection.is_none();
+            let limit = if untried_servers.is_empty() {
+                self.pool.last_attempt_timeout
+            } else {
+                self.pool.attempt_timeout
+            };
+
+            let outcome = timeout(limit, self.attempt(server, kept_connection, search)).await;
+            let (reason, has_server_failed) = match outcome {
+                Ok(Ok((connection, answer))) => {
+                    server.on_answer();
+                    self.held_connection = Some((server, connection));
+                    return answer;
+                }
+                // An error on a kept connection says little: servers close idle connections.
+                Ok(Err(error)) => (format!("{error:#}"), is_new_connection),
+                Err(_) => (format!("no answer within {} ms", limit.as_millis()), true),
+            };
+
+            server.state.lock().idle_connections.clear();
+            if has_server_failed {
                 server.on_failure(&reason);
             }
-            let reason = format!("{}: {reason}", server.address);
-            self.trace.note(|| reason.clone());
-            reasons.push(reason);
+            let failure = format!("{}: {reason}", server.address);
+            self.trace.note(|| failure.clone());
+            failures.push(failure);
         }
-        Err(Failed(reasons.join("; ")))
+        Err(Failed(failures.join("; ")))
     }
 
-    /// An error means that another connection may do better.
+    /// Makes one attempt at a request, on `kept_connection` or else on a new one. Returns the
+    /// connection with the final answer. An error means that another connection may do better.
     async fn attempt(
         &mut self,
         server: &Server,
-        kept: Option<Connection>,
+        kept_connection: Option<Connection>,
         search: Option<Search<'_>>,
     ) -> anyhow::Result<(Connection, Answer)> {
-        let mut connection = match kept {
+        let mut connection = match kept_connection {
             Some(connection) => connection,
             None => self.pool.connect(server).await?,
         };
         let Some(account) = &self.account else {
-            return Ok((
-                connection,
-                Err(Failed(
-                    "the query needs the user's password, or other_bind".into(),
-                )),
-            ));
+            let failure = Failed("the query needs the user's password, or other_bind".into());
+            return Ok((connection, Err(failure)));
         };
+
         if !self.is_bound {
-            let result = available(connection.bind(account).await?)?;
+            let result = connection.bind(account).await?;
+            ensure_available(&result)?;
+            let summary = describe_bind(server, account, &result);
+            self.trace.note(|| summary.clone());
+
             let is_anonymous = account.name.is_empty();
-            let who = if is_anonymous {
-                "nobody".into()
-            } else {
-                format!("'{}'", account.name)
-            };
-            let outcome = format!(
-                "{}: bind as {who}: {}",
-                server.address,
-                explain(&result, account)
-            );
-            self.trace.note(|| outcome.clone());
             match result.rc {
                 SUCCESS => {}
                 // A refused bind leaves the connection anonymous too (RFC 4513, 4), and searches
                 // may be allowed.
                 INAPPROPRIATE_AUTHENTICATION if is_anonymous && search.is_some() => {}
+                // Only a bind without a search is the check of a user's password.
                 code if search.is_none() && ACCOUNT_REFUSED.contains(&code) => {
-                    return Ok((connection, Err(Refused(outcome))));
+                    return Ok((connection, Err(Refused(summary))));
                 }
-                _ => return Ok((connection, Err(Failed(outcome)))),
+                _ => return Ok((connection, Err(Failed(summary)))),
             }
             self.is_bound = true;
         }
+
         let Some(search) = search else {
             return Ok((connection, Ok(Vec::new())));
         };
         let (result, entries) = connection.search(search).await?;
-        let answer = match available(result)? {
-            LdapResult { rc: SUCCESS, .. } => Ok(entries),
-            result => Err(Refused(format!(
-                "search at '{}': {}",
-                search.base,
-                explain(&result, account)
-            ))),
-        };
-        Ok((connection, answer))
+        ensure_available(&result)?;
+        if result.rc != SUCCESS {
+            let explanation = describe_result(&result, account);
+            let refusal = Refused(format!("search at '{}': {explanation}", search.base));
+            return Ok((connection, Err(refusal)));
+        }
+        Ok((connection, Ok(entries)))
     }
 }
 
-impl Drop for Lease<'_> {
+impl Drop for PooledDirectory<'_> {
     fn drop(&mut self) {
-        if let Some((server, connection)) = self
-            .held
-            .take()
-            .filter(|_| !self.pool.idle_timeout.is_zero())
-        {
-            server.state().idle.push((Instant::now(), connection));
+        let Some((server, connection)) = self.held_connection.take() else {
+            return;
+        };
+        if !self.pool.idle_timeout.is_zero() {
+            server.state.lock().idle_connections.push(IdleConnection {
+                connection,
+                last_used_at: Instant::now(),
+            });
         }
     }
 }
 
-fn available(result: LdapResult) -> anyhow::Result<LdapResult> {
+/// The index of the server to try next: the first that has not failed, or else the one whose
+/// failure is longest ago.
+fn best_server_index(servers: &[&Server]) -> Option<usize> {
+    (0..servers.len()).min_by_key(|index| servers[*index].failed_at())
+}
+
+/// Fails if the server answers that it is busy or unavailable, so that another server is tried.
+fn ensure_available(result: &LdapResult) -> anyhow::Result<()> {
     anyhow::ensure!(
         !BUSY_OR_UNAVAILABLE.contains(&result.rc),
         "the server is busy or unavailable"
     );
-    Ok(result)
+    Ok(())
 }
 
-/// The result in words, with the server's own text unless that has the account's password.
-fn explain(LdapResult { rc, text, .. }: &LdapResult, account: &Account) -> String {
+/// Says who has bound at which server with what result, for the trace and for a denial.
+fn describe_bind(server: &Server, account: &Account, result: &LdapResult) -> String {
+    let name = if account.name.is_empty() {
+        "nobody".into()
+    } else {
+        format!("'{}'", account.name)
+    };
+    let explanation = describe_result(result, account);
+    format!("{}: bind as {name}: {explanation}", server.address)
+}
+
+/// Puts a result into words, with the server's own text unless that has the account's password.
+fn describe_result(result: &LdapResult, account: &Account) -> String {
+    let LdapResult { rc, text, .. } = result;
     let meaning = match *rc {
         SUCCESS => return "accepted".into(),
         3 | 4 | 11 => "a limit of the server is exceeded",
@@ -352,16 +412,17 @@ fn explain(LdapResult { rc, text, .. }: &LdapResult, account: &Account) -> Strin
         50 => "insufficient access rights",
         _ => &format!("result code {rc}"),
     };
-    let has_password = !account.password.is_empty() && text.contains(account.password.reveal());
-    match ACTIVE_DIRECTORY
-        .iter()
-        .find(|(code, _)| text.contains(&format!("data {code},")))
-    {
-        Some((code, words)) => format!("{meaning} (data {code}: {words})"),
-        None if text.is_empty() || has_password => meaning.into(),
-        None => format!(
-            "{meaning} ({:.200})",
-            text.replace(char::is_control, " ").trim()
-        ),
+
+    for (code, explanation) in ACTIVE_DIRECTORY_CODES {
+        if text.contains(&format!("data {code},")) {
+            return format!("{meaning} (data {code}: {explanation})");
+        }
     }
+
+    let has_password = !account.password.is_empty() && text.contains(account.password.reveal());
+    if text.is_empty() || has_password {
+        return meaning.into();
+    }
+    let printable_text = text.replace(char::is_control, " ");
+    format!("{meaning} ({:.200})", printable_text.trim())
 }

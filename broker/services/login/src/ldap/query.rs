@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use futures_util::future::BoxFuture;
 use ldap3::Scope;
-use warren_config::auth::ldap::{Operand, Query};
+use warren_config::auth::ldap::{Operand, Query, Template};
 use warren_machines::auth::Denial::{self, Failed, Refused};
 use warren_model::pattern::Pattern;
 use warren_session::logins::{Trace, is_same_in_directory};
@@ -13,23 +13,39 @@ use warren_session::logins::{Trace, is_same_in_directory};
 use super::directory::{Directory, Search};
 use super::names::{Variables, dn_parts};
 
-/// Twice the groups that Active Directory allows in a user's access token.
+/// The most groups that a search for nested groups visits: twice as many as Active Directory allows
+/// in a user's access token.
 const GROUPS_MAX: usize = 2_048;
 
+/// The variables that hold the user's name, or a part or form of it.
+const USER_NAME_VARIABLES: [&str; 5] = [
+    "username",
+    "user_dn",
+    "ad_user",
+    "ad_domain",
+    "variable_map.username",
+];
+
+/// A query's value. [`Refused`] means that the query is undecided, and [`Failed`] that the
+/// directory could not be asked.
 type Outcome = Result<bool, Denial>;
 
+/// What the queries of one login or permission check are evaluated against.
 pub(super) struct Evaluation<'a, D> {
     pub(super) directory: &'a mut D,
     pub(super) variables: Variables<'a>,
+    /// The DN below which nested groups are searched.
     pub(super) groups_base: Option<&'a str>,
     pub(super) trace: &'a Trace,
 }
 
 impl<'a, D: Directory> Evaluation<'a, D> {
-    /// Succeeds if the query is true.
-    pub(super) async fn decide(&mut self, title: &str, query: &Query) -> Result<(), Denial> {
+    /// Evaluates a query, and succeeds only if it is true. `title` names the query in the trace and
+    /// in a refusal.
+    pub(super) async fn require_true(&mut self, title: &str, query: &Query) -> Result<(), Denial> {
         let outcome = self.evaluate(query).await;
-        match self.noted(outcome, || title.to_owned()) {
+        self.trace_outcome(&outcome, || title.to_owned());
+        match outcome {
             Ok(true) => Ok(()),
             Ok(false) => Err(Refused(format!("{title} is false"))),
             Err(Refused(reason)) => Err(Refused(format!("{title} is undecided: {reason}"))),
@@ -37,47 +53,31 @@ impl<'a, D: Directory> Evaluation<'a, D> {
         }
     }
 
+    /// Evaluates any query. The future is boxed because queries nest.
     fn evaluate<'b>(&'b mut self, query: &'b Query) -> BoxFuture<'b, Outcome> {
         Box::pin(async move {
             match query {
                 Query::Constant(value) => Ok(*value),
-                // A server answers for a hidden entry as for a missing one, so this is never false.
-                Query::Exists(dn) => {
-                    let dn = self.variables.dn(dn)?;
-                    let outcome = self.directory.read(&dn, None).await.map(|_| true);
-                    self.noted(outcome, || format!("exists '{dn}'"))
-                }
+                Query::Exists(dn) => self.evaluate_exists(dn).await,
                 Query::InGroup { group, attribute } => {
-                    let base = &self.variables.dn(group)?;
-                    let having = Some((attribute.as_str(), self.member(attribute)?));
-                    let found = self
-                        .directory
-                        .search(Search {
-                            base,
-                            scope: Scope::Base,
-                            having,
-                            attribute: None,
-                        })
-                        .await;
-                    self.noted(found.map(|found| !found.is_empty()), || {
-                        format!("in_group '{base}' by {attribute}")
-                    })
+                    self.evaluate_in_group(group, attribute).await
                 }
                 Query::InGroupNested {
                     group,
                     attribute,
                     is_subtree,
                 } => {
-                    let group = self.variables.dn(group)?;
+                    let group = self.variables.fill_dn(group)?;
                     let scope = if *is_subtree {
                         Scope::Subtree
                     } else {
                         Scope::OneLevel
                     };
-                    let outcome = self.is_nested_in(&group, attribute, scope).await;
-                    self.noted(outcome, || {
+                    let outcome = self.is_nested_member(&group, attribute, scope).await;
+                    self.trace_outcome(&outcome, || {
                         format!("in_group_nested '{group}' by {attribute}")
-                    })
+                    });
+                    outcome
                 }
                 Query::For(cases) => {
                     for (variable, value, query) in cases {
@@ -90,162 +90,222 @@ impl<'a, D: Directory> Evaluation<'a, D> {
                 }
                 Query::Not(query) => {
                     let outcome = self.evaluate(query).await.map(|value| !value);
-                    self.noted(outcome, || "not".into())
-                }
-                Query::And(queries) | Query::Or(queries) => {
-                    let decisive = matches!(query, Query::Or(_));
-                    let mut outcome = Ok(!decisive);
-                    for query in queries {
-                        match self.evaluate(query).await {
-                            Ok(value) if value == decisive => return Ok(value),
-                            Err(denial) if !matches!(outcome, Err(Failed(_))) => {
-                                outcome = Err(denial)
-                            }
-                            _ => {}
-                        }
-                    }
+                    self.trace_outcome(&outcome, || "not".into());
                     outcome
                 }
-                Query::Equals(left, right) => {
-                    let is_name = names_user(left) || names_user(right);
-                    let left = self.values(left, false).await?;
-                    let right = self.values(right, false).await?;
-                    let outcome = any_pair(&left, &right, |left, right| match left == right {
-                        // Otherwise `Bob` would pass a query that excludes `bob`.
-                        false if is_name && is_same_in_directory(left, right) => {
-                            Err(Refused("the names differ only in their spelling".into()))
-                        }
-                        is_equal => Ok(is_equal),
-                    });
-                    self.noted(outcome, || format!("{left:?} equals {right:?}"))
-                }
-                Query::Match(texts, expressions) => {
-                    let texts = self.values(texts, false).await?;
-                    let expressions = self.values(expressions, true).await?;
-                    self.noted(any_pair(&texts, &expressions, is_match), || {
-                        format!("{texts:?} matches {expressions:?}")
-                    })
-                }
+                Query::And(queries) => self.evaluate_until(false, queries).await,
+                Query::Or(queries) => self.evaluate_until(true, queries).await,
+                Query::Equals(left, right) => self.evaluate_equals(left, right).await,
+                Query::Match(text, regex) => self.evaluate_match(text, regex).await,
             }
         })
     }
 
-    /// What a group has for the user. No group has `DOMAIN\user` among its DNs, which must not pass
-    /// for a no.
-    fn member(&self, attribute: &str) -> Result<&'a str, Denial> {
-        match self.variables.get("user_dn")? {
-            dn if dn.contains('=') || attribute.eq_ignore_ascii_case("memberUid") => Ok(dn),
-            name => Err(Refused(format!(
-                "'{name}' is no DN, so groups need dn_lookup_attribute"
-            ))),
-        }
+    /// Evaluates `exists`, which is true or undecided but never false: a server answers for a
+    /// hidden entry as for a missing one.
+    async fn evaluate_exists(&mut self, dn: &Template) -> Outcome {
+        let dn = self.variables.fill_dn(dn)?;
+        let outcome = self.directory.read(&dn, None).await.map(|_| true);
+        self.trace_outcome(&outcome, || format!("exists '{dn}'"));
+        outcome
     }
 
-    /// Searches breadth-first from the user upwards, and visits each group once.
-    async fn is_nested_in(&mut self, group: &str, attribute: &str, scope: Scope) -> Outcome {
+    /// Evaluates `in_group`: whether the group's `attribute` lists the user directly.
+    async fn evaluate_in_group(&mut self, group: &Template, attribute: &str) -> Outcome {
+        let group = self.variables.fill_dn(group)?;
+        let search = Search {
+            base: &group,
+            scope: Scope::Base,
+            condition: Some((attribute, self.user_as_member(attribute)?)),
+            attribute: None,
+        };
+        let found = self.directory.search(search).await;
+        let outcome = found.map(|entries| !entries.is_empty());
+        self.trace_outcome(&outcome, || format!("in_group '{group}' by {attribute}"));
+        outcome
+    }
+
+    /// Evaluates queries in order until one has the value `decisive_value`: false for `and`, true
+    /// for `or`. If none has it, an operand that has failed or is undecided makes the whole so.
+    async fn evaluate_until(&mut self, decisive_value: bool, queries: &[Query]) -> Outcome {
+        let mut outcome = Ok(!decisive_value);
+        for query in queries {
+            match self.evaluate(query).await {
+                Ok(value) if value == decisive_value => return Ok(value),
+                Ok(_) => {}
+                Err(denial) => {
+                    // The first failure outranks whatever follows it.
+                    if !matches!(outcome, Err(Failed(_))) {
+                        outcome = Err(denial);
+                    }
+                }
+            }
+        }
+        outcome
+    }
+
+    /// Evaluates `equals`. A user name that differs only in its spelling leaves the query
+    /// undecided, because otherwise `Bob` would pass a query that excludes `bob`.
+    async fn evaluate_equals(&mut self, left: &Operand, right: &Operand) -> Outcome {
+        let compares_user_name = contains_user_name(left) || contains_user_name(right);
+        let left_values = self.operand_values(left).await?;
+        let right_values = self.operand_values(right).await?;
+
+        let outcome = any_pair(&left_values, &right_values, |left, right| {
+            if left == right {
+                return Ok(true);
+            }
+            if compares_user_name && is_same_in_directory(left, right) {
+                return Err(Refused("the names differ only in their spelling".into()));
+            }
+            Ok(false)
+        });
+        self.trace_outcome(&outcome, || {
+            format!("{left_values:?} equals {right_values:?}")
+        });
+        outcome
+    }
+
+    /// Evaluates `match`: whether a value of `text` matches a regular expression of `regex`.
+    async fn evaluate_match(&mut self, text: &Operand, regex: &Operand) -> Outcome {
+        let texts = self.operand_values(text).await?;
+        let regexes = match regex {
+            Operand::Text(template) => vec![self.variables.fill_regex(template)?],
+            Operand::Attribute(dn, name) => self.read_attribute(dn, name).await?,
+        };
+
+        let outcome = any_pair(&texts, &regexes, is_match);
+        self.trace_outcome(&outcome, || format!("{texts:?} matches {regexes:?}"));
+        outcome
+    }
+
+    /// The value by which a group's `attribute` would list the user. A name like `DOMAIN\user`
+    /// leaves the query undecided: no list of DNs has it, and that must not count as "no member".
+    fn user_as_member(&self, attribute: &str) -> Result<&'a str, Denial> {
+        let user_dn = self.variables.get("user_dn")?;
+        let is_dn = user_dn.contains('=');
+        let lists_plain_names = attribute.eq_ignore_ascii_case("memberUid");
+        if !is_dn && !lists_plain_names {
+            return Err(Refused(format!(
+                "'{user_dn}' is no DN, so groups need dn_lookup_attribute"
+            )));
+        }
+        Ok(user_dn)
+    }
+
+    /// Whether the user is in `group`, directly or through other groups. Searches breadth-first
+    /// from the user upwards, and visits each group once.
+    async fn is_nested_member(&mut self, group: &str, attribute: &str, scope: Scope) -> Outcome {
         let base = self.groups_base.unwrap_or_default();
-        let wanted = dn_parts(group);
-        let mut members = VecDeque::from([self.member(attribute)?.to_owned()]);
-        let mut seen = BTreeSet::new();
+        let wanted_group = dn_parts(group);
+        let mut members = VecDeque::from([self.user_as_member(attribute)?.to_owned()]);
+        let mut visited_groups = BTreeSet::new();
+
         while let Some(member) = members.pop_front() {
             let search = Search {
                 base,
                 scope,
-                having: Some((attribute, &member)),
+                condition: Some((attribute, &member)),
                 attribute: None,
             };
             for parent in self.directory.search(search).await? {
                 self.trace
                     .note(|| format!("'{member}' is in the group '{}'", parent.dn));
-                let parts = dn_parts(&parent.dn);
-                if parts == wanted {
+                let parent_group = dn_parts(&parent.dn);
+                if parent_group == wanted_group {
                     return Ok(true);
                 }
-                members.extend(seen.insert(parts).then_some(parent.dn));
+                let is_new = visited_groups.insert(parent_group);
+                if is_new {
+                    members.push_back(parent.dn);
+                }
             }
-            if seen.len() > GROUPS_MAX {
+            if visited_groups.len() > GROUPS_MAX {
                 return Err(Refused(format!(
                     "the user is in more than {GROUPS_MAX} groups"
                 )));
             }
         }
-        if !base.is_empty() && !wanted.ends_with(&dn_parts(base)) {
+
+        // "No member" needs a group that exists below the base. The server may spell the group's DN
+        // in another way than the query does.
+        if !base.is_empty() && !wanted_group.ends_with(&dn_parts(base)) {
             return Err(Refused(format!("the group is not below '{base}'")));
         }
-        self.directory
-            .read(group, None)
-            .await
-            .map(|entry| seen.contains(&dn_parts(&entry.dn)))
+        let entry = self.directory.read(group, None).await?;
+        Ok(visited_groups.contains(&dn_parts(&entry.dn)))
     }
 
-    async fn values(
-        &mut self,
-        operand: &Operand,
-        is_expression: bool,
-    ) -> Result<Vec<String>, Denial> {
-        let (dn, name) = match operand {
-            Operand::Text(text) if is_expression => {
-                return Ok(vec![self.variables.expression(text)?]);
-            }
-            Operand::Text(text) => return Ok(vec![self.variables.text(text)?]),
-            Operand::Attribute(dn, name) => (self.variables.dn(dn)?, name),
-        };
-        let entry = self.directory.read(&dn, Some(name)).await?;
-        let is_absent = entry.bin_attrs.is_empty() && entry.attrs.values().all(Vec::is_empty);
-        match entry
-            .attrs
-            .into_iter()
-            .find(|(own, values)| own.eq_ignore_ascii_case(name) && !values.is_empty())
-        {
-            Some((_, values)) => Ok(values),
-            None if is_absent => Ok(Vec::new()),
-            // Active Directory returns the first part of a long list as `member;range=0-1499`.
-            None => Err(Refused(format!(
-                "{name} of '{dn}' is binary, incomplete, or has another name"
-            ))),
+    /// The values of an operand: one for a text, and any number for an attribute.
+    async fn operand_values(&mut self, operand: &Operand) -> Result<Vec<String>, Denial> {
+        match operand {
+            Operand::Text(template) => Ok(vec![self.variables.fill_text(template)?]),
+            Operand::Attribute(dn, name) => self.read_attribute(dn, name).await,
         }
     }
 
-    fn noted(&self, outcome: Outcome, what: impl FnOnce() -> String) -> Outcome {
-        self.trace.note(|| match &outcome {
-            Ok(value) => format!("{}: {value}", what()),
-            Err(reason) => format!("{}: undecided: {reason}", what()),
+    /// Reads the values of the attribute `name` of the entry `dn`. An absent attribute has none.
+    async fn read_attribute(&mut self, dn: &Template, name: &str) -> Result<Vec<String>, Denial> {
+        let dn = self.variables.fill_dn(dn)?;
+        let entry = self.directory.read(&dn, Some(name)).await?;
+
+        let is_absent = entry.bin_attrs.is_empty() && entry.attrs.values().all(Vec::is_empty);
+        if is_absent {
+            return Ok(Vec::new());
+        }
+        for (returned_name, values) in entry.attrs {
+            if returned_name.eq_ignore_ascii_case(name) && !values.is_empty() {
+                return Ok(values);
+            }
+        }
+
+        // Active Directory returns the first part of a long list as `member;range=0-1499`.
+        Err(Refused(format!(
+            "{name} of '{dn}' is binary, incomplete, or has another name"
+        )))
+    }
+
+    /// Adds a query's outcome to the trace, after the text that `describe_query` returns.
+    fn trace_outcome(&self, outcome: &Outcome, describe_query: impl FnOnce() -> String) {
+        self.trace.note(|| match outcome {
+            Ok(value) => format!("{}: {value}", describe_query()),
+            Err(reason) => format!("{}: undecided: {reason}", describe_query()),
         });
-        outcome
     }
 }
 
-fn names_user(operand: &Operand) -> bool {
-    let variables = [
-        "username",
-        "user_dn",
-        "ad_user",
-        "ad_domain",
-        "variable_map.username",
-    ];
-    matches!(operand, Operand::Text(text) if variables.into_iter().any(|name| text.has(name)))
+/// Whether the operand is a text with a variable that holds the user's name.
+fn contains_user_name(operand: &Operand) -> bool {
+    let Operand::Text(template) = operand else {
+        return false;
+    };
+    USER_NAME_VARIABLES.iter().any(|name| template.has(name))
 }
 
+/// Whether `test` is true for some value of `left` with some value of `right`. If it is true for no
+/// pair, the first undecided pair leaves the whole undecided.
 fn any_pair(left: &[String], right: &[String], test: impl Fn(&str, &str) -> Outcome) -> Outcome {
-    // RabbitMQ does not take one common value for enough.
+    // In RabbitMQ, one common value of two lists is not enough either.
     if left.len() > 1 && right.len() > 1 {
         return Err(Refused("both sides have several values".into()));
     }
+
     let mut outcome = Ok(false);
-    for (left, right) in left
-        .iter()
-        .flat_map(|left| right.iter().map(move |right| (left, right)))
-    {
-        match test(left, right) {
-            Ok(true) => return Ok(true),
-            other => outcome = outcome.and(other),
+    for left_value in left {
+        for right_value in right {
+            match test(left_value, right_value) {
+                Ok(true) => return Ok(true),
+                Err(denial) if outcome.is_ok() => outcome = Err(denial),
+                _ => {}
+            }
         }
     }
     outcome
 }
 
-fn is_match(text: &str, expression: &str) -> Outcome {
-    let pattern = Pattern::new(expression)
+/// Whether `text` matches `regex`. An invalid or too slow expression leaves that undecided.
+fn is_match(text: &str, regex: &str) -> Outcome {
+    let pattern = Pattern::new(regex)
         .map_err(|error| Refused(format!("invalid regular expression: {error}")))?;
     let result = pattern
         .try_match(text, usize::MAX)

@@ -70,11 +70,11 @@ impl Directory for Memory {
         Search {
             base,
             scope,
-            having,
+            condition,
             attribute,
         }: Search<'_>,
     ) -> Result<Vec<SearchEntry>, Denial> {
-        match (base, having) {
+        match (base, condition) {
             ("o=down", _) => return Err(Failed("down".into())),
             (_, Some(("endless", member))) => {
                 return Ok(["a", "b"]
@@ -94,7 +94,7 @@ impl Directory for Memory {
                     .any(|own| own.0 == name && is_same_in_directory(own.1, value))
             };
             (scope == Scope::Subtree || dn_parts(dn).len() - base.len() == 2 * scope as usize)
-                && having.is_none_or(has)
+                && condition.is_none_or(has)
         });
         let found = found.map(|(dn, values)| {
             let mut entry = entry(dn);
@@ -328,7 +328,7 @@ fn evaluate(subject: &str, key: &str, query: &str) -> &'static str {
         question,
     };
     match ldap
-        .answer(&mut Memory::default(), &inquiry, &Trace::default())
+        .check_permission(&mut Memory::default(), &inquiry, &Trace::default())
         .now_or_never()
         .expect("no wait")
     {
@@ -370,7 +370,7 @@ fn filters_are_escaped() {
     let search = Search {
         base: "",
         scope: Scope::Base,
-        having: Some(("uid", "*)(a=\\\0")),
+        condition: Some(("uid", "*)(a=\\\0")),
         attribute: None,
     };
     assert_eq!(search.filter(), r"(uid=\2a\29\28a=\5c\00)");

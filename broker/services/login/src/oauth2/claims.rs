@@ -8,14 +8,16 @@ use warren_machines::auth::scopes::{Scope, Scopes};
 use warren_machines::auth::{BackendKind, Principal, Rights};
 use warren_session::logins::Trace;
 
-/// As in RabbitMQ, only scopes with the prefix are counted.
-const SCOPES_MAX: usize = 2_048;
+use super::refusal::Refusal;
+
+/// The most scopes that a token may have. As in RabbitMQ, only those with the prefix are counted.
+pub(super) const SCOPES_MAX: usize = 2_048;
 
 /// How far the provider's clock may be ahead, for `nbf`.
 const LEEWAY_S: u64 = 60;
 
-/// A name must fit into a message's `user-id`.
-const NAME_BYTES_MAX: usize = 255;
+/// The longest user name or tag. A name must fit into a message's `user-id`.
+pub(super) const NAME_BYTES_MAX: usize = 255;
 
 /// The end of the year 9999. Later times count as this one, so that no arithmetic with them
 /// overflows.
@@ -24,178 +26,201 @@ const TIME_S_MAX: u64 = 253_402_300_799;
 /// Where Keycloak's requesting party tokens have their scopes.
 const KEYCLOAK_SCOPES: &str = "authorization.permissions.scopes";
 
+/// Checks the claims of a token whose signature is verified, and returns the user, tags and
+/// permissions that they give. `now_s` is in seconds since 1970.
 pub(super) fn principal(
     settings: &OAuth2,
     claims: &Value,
     now_s: u64,
     trace: &Trace,
-) -> Result<Principal, String> {
-    let names = claims
-        .as_object()
-        .into_iter()
-        .flat_map(|claims| claims.keys());
-    trace.note(|| format!("the token has the claims {:?}", names.collect::<Vec<_>>()));
-    check_parties(settings, claims, trace)?;
-    let expires_ms = check_times(settings, claims, now_s, trace)?.map(|second| second * 1_000);
-    let name = name(settings, claims, trace)?.into();
-    let (scopes, external_tags) = rights(settings, claims, trace)?;
+) -> Result<Principal, Refusal> {
+    trace.note(|| {
+        let names: Vec<_> = match claims.as_object() {
+            Some(claims) => claims.keys().collect(),
+            None => Vec::new(),
+        };
+        format!("the token has the claims {names:?}")
+    });
+
+    check_audience(settings, claims, trace)?;
+    check_issuer(settings, claims, trace)?;
+    let expiry_s = check_validity_period(settings, claims, now_s, trace)?;
+    let name = user_name(settings, claims, trace)?;
+    let (permissions, external_tags) = permissions_and_tags(settings, claims, trace)?;
+
     Ok(Principal {
-        name,
+        name: name.into(),
         authn: BackendKind::OAuth2,
         external_tags,
-        expires_ms,
-        rights: Rights::Scopes(scopes),
+        expires_ms: expiry_s.map(|second| second * 1_000),
+        rights: Rights::Scopes(permissions),
     })
 }
 
-fn check_parties(settings: &OAuth2, claims: &Value, trace: &Trace) -> Result<(), String> {
+/// With `oauth2.verify_aud`, refuses a token whose `aud` lacks this broker's resource server id.
+fn check_audience(settings: &OAuth2, claims: &Value, trace: &Trace) -> Result<(), Refusal> {
     let id = settings.resource_server_id.as_str();
-    let audience = words(&claims["aud"]);
+    let audience = string_list(&claims["aud"]);
     if settings.verify_aud && !audience.contains(&id) {
-        return Err(format!(
-            "the token's audience {audience:?} lacks {id:?} (oauth2.resource_server_id)"
-        ));
+        return Err(Refusal::WrongAudience {
+            audience: audience.into_iter().map(str::to_owned).collect(),
+            expected: id.to_owned(),
+        });
     }
-    let verdict = |is_checked| {
-        if is_checked {
-            "is accepted"
-        } else {
-            "is not checked"
-        }
-    };
-    trace.note(|| {
-        format!(
-            "the audience {audience:?} {} (oauth2.verify_aud)",
-            verdict(settings.verify_aud)
-        )
-    });
-    let [issuer, expected] = [claims["iss"].as_str(), settings.issuer.as_deref()]
-        .map(|url| url.unwrap_or_default().trim_end_matches('/'));
-    if settings.verify_issuer && issuer != expected {
-        return Err(format!(
-            "the token's issuer {issuer:?} is not {expected:?} (oauth2.issuer)"
-        ));
-    }
-    trace.note(|| {
-        format!(
-            "the issuer {issuer:?} {} (oauth2.verify_issuer)",
-            verdict(settings.verify_issuer)
-        )
-    });
+
+    let verdict = verdict_text(settings.verify_aud);
+    trace.note(|| format!("the audience {audience:?} {verdict} (oauth2.verify_aud)"));
     Ok(())
 }
 
-/// Returns the second from which the token is no longer valid.
-fn check_times(
+/// With `oauth2.verify_issuer`, refuses a token whose `iss` is not the configured issuer. Trailing
+/// slashes are ignored.
+fn check_issuer(settings: &OAuth2, claims: &Value, trace: &Trace) -> Result<(), Refusal> {
+    let issuer = claims["iss"].as_str().unwrap_or_default();
+    let issuer = issuer.trim_end_matches('/');
+    let expected = settings.issuer.as_deref().unwrap_or_default();
+    let expected = expected.trim_end_matches('/');
+    if settings.verify_issuer && issuer != expected {
+        return Err(Refusal::WrongIssuer {
+            issuer: issuer.to_owned(),
+            expected: expected.to_owned(),
+        });
+    }
+
+    let verdict = verdict_text(settings.verify_issuer);
+    trace.note(|| format!("the issuer {issuer:?} {verdict} (oauth2.verify_issuer)"));
+    Ok(())
+}
+
+/// The trace's words for a claim that has not caused a refusal.
+fn verdict_text(is_checked: bool) -> &'static str {
+    if is_checked {
+        "is accepted"
+    } else {
+        "is not checked"
+    }
+}
+
+/// Checks `nbf` and `exp` against `now_s`. Returns the second from which the token is no longer
+/// valid, or `None` if it never expires.
+fn check_validity_period(
     settings: &OAuth2,
     claims: &Value,
     now_s: u64,
     trace: &Trace,
-) -> Result<Option<u64>, String> {
-    let time = |name: &str| match claims.get(name).map(Value::as_f64) {
-        Some(None) => Err(format!("the token's {name} is not a number")),
-        second => Ok(second
-            .flatten()
-            .map(|second| (second as u64).min(TIME_S_MAX))),
-    };
-    let early_s = time("nbf")?.unwrap_or(0).saturating_sub(now_s);
+) -> Result<Option<u64>, Refusal> {
+    let not_before_s = time_claim(claims, "nbf")?.unwrap_or(0);
+    let early_s = not_before_s.saturating_sub(now_s);
     if early_s > LEEWAY_S {
-        return Err(format!(
-            "the token is not valid for another {early_s} s by this node's clock (nbf)"
-        ));
+        return Err(Refusal::NotYetValid { early_s });
     }
-    let expiry = time("exp")?;
-    match expiry {
-        Some(exp) if exp <= now_s => {
-            return Err(format!(
-                "the token expired {} s ago by this node's clock",
-                now_s - exp
-            ));
+
+    let Some(expiry_s) = time_claim(claims, "exp")? else {
+        if settings.require_exp {
+            return Err(Refusal::NoExpiry);
         }
-        None if settings.require_exp => {
-            return Err("the token has no exp (oauth2.require_exp)".into());
-        }
-        Some(exp) => {
-            trace.note(|| format!("the token is valid now, and expires in {} s", exp - now_s))
-        }
-        None => trace.note(|| "the token never expires (oauth2.require_exp)".into()),
+        trace.note(|| "the token never expires (oauth2.require_exp)".into());
+        return Ok(None);
+    };
+    if expiry_s <= now_s {
+        let late_s = now_s - expiry_s;
+        return Err(Refusal::Expired { late_s });
     }
-    Ok(expiry)
+
+    let remaining_s = expiry_s - now_s;
+    trace.note(|| format!("the token is valid now, and expires in {remaining_s} s"));
+    Ok(Some(expiry_s))
 }
 
-/// A name that does not fit is refused, because a changed name could be somebody else's.
-fn name<'a>(settings: &OAuth2, claims: &'a Value, trace: &Trace) -> Result<&'a str, String> {
+/// Reads a claim as whole seconds since 1970. Returns `None` if the token lacks the claim.
+fn time_claim(claims: &Value, claim: &'static str) -> Result<Option<u64>, Refusal> {
+    let Some(value) = claims.get(claim) else {
+        return Ok(None);
+    };
+    let Some(seconds) = value.as_f64() else {
+        return Err(Refusal::TimeNotANumber { claim });
+    };
+    Ok(Some((seconds as u64).min(TIME_S_MAX)))
+}
+
+/// Takes the user's name from the first of `oauth2.preferred_username_claims` that has a text. An
+/// invalid name is refused and not repaired, because a changed name could be somebody else's.
+fn user_name<'a>(settings: &OAuth2, claims: &'a Value, trace: &Trace) -> Result<&'a str, Refusal> {
     for claim in &settings.preferred_username_claims {
-        match claims[claim].as_str().unwrap_or_default() {
-            "" => trace.note(|| format!("the claim {claim} has no name")),
-            name if is_name(name) => {
-                trace.note(|| format!("the claim {claim} gives the name {name:?} (oauth2.preferred_username_claims)"));
-                return Ok(name);
-            }
-            _ => {
-                return Err(format!(
-                    "the name in {claim} has control characters or over {NAME_BYTES_MAX} bytes"
-                ));
-            }
+        let name = claims[claim].as_str().unwrap_or_default();
+        if name.is_empty() {
+            trace.note(|| format!("the claim {claim} has no name"));
+            continue;
         }
+        if !is_valid_name(name) {
+            let claim = claim.clone();
+            return Err(Refusal::InvalidName { claim });
+        }
+        trace.note(|| {
+            format!("the claim {claim} gives the name {name:?} (oauth2.preferred_username_claims)")
+        });
+        return Ok(name);
     }
+
     trace.note(|| "the name is \"unknown\" (oauth2.preferred_username_claims)".into());
     Ok("unknown")
 }
 
-fn is_name(text: &str) -> bool {
+fn is_valid_name(text: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control)
 }
 
-/// The permissions and the tags.
-fn rights(
+/// Turns the token's scopes into permissions and tags. A scope that lacks the configured prefix, or
+/// cannot be parsed, gives nothing.
+fn permissions_and_tags(
     settings: &OAuth2,
     claims: &Value,
     trace: &Trace,
-) -> Result<(Scopes, Vec<String>), String> {
-    let all = scopes(settings, claims, trace);
+) -> Result<(Scopes, Vec<String>), Refusal> {
+    let scopes = collect_scopes(settings, claims, trace);
     let prefix = settings.prefix();
-    let (ours, mut others): (Vec<_>, Vec<_>) =
-        all.iter().partition(|scope| scope.starts_with(&prefix));
-    if ours.len() > SCOPES_MAX {
-        return Err(format!("the token has more than {SCOPES_MAX} scopes"));
+    let (prefixed_scopes, mut ignored_scopes): (Vec<_>, Vec<_>) =
+        scopes.iter().partition(|scope| scope.starts_with(&prefix));
+    if prefixed_scopes.len() > SCOPES_MAX {
+        return Err(Refusal::TooManyScopes);
     }
-    others.retain(|scope| {
-        settings
-            .scope_aliases
-            .iter()
-            .all(|(alias, _)| alias != *scope)
-    });
-    if !others.is_empty() {
+
+    let aliases = &settings.scope_aliases;
+    ignored_scopes.retain(|scope| aliases.iter().all(|(alias, _)| alias != *scope));
+    if !ignored_scopes.is_empty() {
         trace.note(|| {
             format!(
-                "{others:?} do not count: they lack the prefix {prefix:?} (oauth2.scope_prefix), \
-                 and are no aliases"
+                "{ignored_scopes:?} do not count: they lack the prefix {prefix:?} \
+                 (oauth2.scope_prefix), and are no aliases"
             )
         });
     }
+
     let mut permissions = Vec::new();
     let mut tags = Vec::new();
-    for given in ours {
-        let text = &given[prefix.len()..];
-        if let Some(tag) = text.strip_prefix("tag:").filter(|tag| is_name(tag)) {
-            trace.note(|| format!("{given:?} gives the tag {tag}"));
+    for scope in prefixed_scopes {
+        let without_prefix = &scope[prefix.len()..];
+        if let Some(tag) = without_prefix.strip_prefix("tag:")
+            && is_valid_name(tag)
+        {
+            trace.note(|| format!("{scope:?} gives the tag {tag}"));
             tags.push(tag.to_owned());
             continue;
         }
-        match Scope::parse(text, &|name| claims[name].as_str()) {
-            Ok(scope) => {
-                let caveat = if scope.lacks_key() {
+        match Scope::parse(without_prefix, &|name| claims[name].as_str()) {
+            Ok(permission) => {
+                let caveat = if permission.lacks_key() {
                     ", but not for topic exchanges, which need a /KEY"
                 } else {
                     ""
                 };
-                trace.note(|| format!("{given:?} counts as {scope}{caveat}"));
-                permissions.push(scope);
+                trace.note(|| format!("{scope:?} counts as {permission}{caveat}"));
+                permissions.push(permission);
             }
-            Err(reason) => trace.note(|| format!("{given:?} does not count: {reason}")),
+            Err(reason) => trace.note(|| format!("{scope:?} does not count: {reason}")),
         }
     }
+
     if permissions.is_empty() {
         trace.note(|| {
             "no scope gives a permission; see oauth2.additional_scopes_key and scope_aliases".into()
@@ -204,52 +229,64 @@ fn rights(
     Ok((permissions.into(), tags))
 }
 
-/// The token's scopes and those that they stand for. An alias does not stand for another alias.
-fn scopes(settings: &OAuth2, claims: &Value, trace: &Trace) -> BTreeSet<String> {
-    let mut all = BTreeSet::new();
-    for path in ["scope", KEYCLOAK_SCOPES]
-        .into_iter()
-        .chain(settings.additional_scopes_key.split_whitespace())
-    {
+/// Collects the scopes from all claims that may hold some, and adds the scopes to which
+/// `oauth2.scope_aliases` maps them. Aliases are expanded once, not recursively.
+fn collect_scopes(settings: &OAuth2, claims: &Value, trace: &Trace) -> BTreeSet<String> {
+    let mut paths = vec!["scope", KEYCLOAK_SCOPES];
+    paths.extend(settings.additional_scopes_key.split_whitespace());
+
+    let mut scopes = BTreeSet::new();
+    for path in paths {
         let found = scopes_at(claims, path, &settings.resource_server_id);
         if path != KEYCLOAK_SCOPES || !found.is_empty() {
             trace.note(|| format!("the claim {path} gives the scopes {found:?}"));
         }
-        all.extend(found);
+        scopes.extend(found);
     }
-    let aliases: Vec<_> = settings
+
+    let used_aliases: Vec<_> = settings
         .scope_aliases
         .iter()
-        .filter(|(alias, _)| all.contains(alias))
+        .filter(|(alias, _)| scopes.contains(alias))
         .collect();
-    for (alias, scopes) in aliases {
-        trace.note(|| format!("{alias:?} stands for {scopes} (oauth2.scope_aliases)"));
-        all.extend(scopes.split_whitespace().map(str::to_owned));
+    for (alias, expansion) in used_aliases {
+        trace.note(|| format!("{alias:?} stands for {expansion} (oauth2.scope_aliases)"));
+        scopes.extend(expansion.split_whitespace().map(str::to_owned));
     }
-    all
+    scopes
 }
 
-/// Follows a dotted path through maps and lists, whose depth the JSON parser has bounded. The last
-/// name may have dots itself, as Auth0's have. A map at the end has the scopes under `id`, and
-/// without the id as their prefix.
-fn scopes_at(value: &Value, path: &str, id: &str) -> Vec<String> {
-    match (value, &value[path], path.split_once('.')) {
-        (Value::Array(items), ..) => items
+/// Returns the scopes at a dotted `path` through nested maps and lists. The JSON parser has bounded
+/// the depth of the recursion.
+fn scopes_at(value: &Value, path: &str, resource_server_id: &str) -> Vec<String> {
+    if let Value::Array(items) = value {
+        return items
             .iter()
-            .flat_map(|item| scopes_at(item, path, id))
-            .collect(),
-        (_, Value::Null, Some((first, rest))) => scopes_at(&value[first], rest, id),
-        (_, end @ Value::Object(_), _) => words(&end[id])
-            .iter()
-            .map(|scope| format!("{id}.{scope}"))
-            .collect(),
-        (_, end, _) => words(end).into_iter().map(str::to_owned).collect(),
+            .flat_map(|item| scopes_at(item, path, resource_server_id))
+            .collect();
     }
+
+    // The whole path is tried as one name first, because Auth0's claim names contain dots.
+    let claim = &value[path];
+    if claim.is_null()
+        && let Some((first_name, remaining_path)) = path.split_once('.')
+    {
+        return scopes_at(&value[first_name], remaining_path, resource_server_id);
+    }
+
+    // A map lists the scopes by resource server, without the server's id as their prefix.
+    if claim.is_object() {
+        return string_list(&claim[resource_server_id])
+            .iter()
+            .map(|scope| format!("{resource_server_id}.{scope}"))
+            .collect();
+    }
+    string_list(claim).into_iter().map(str::to_owned).collect()
 }
 
-/// The texts in a list, or the words of a text. A list's items stay whole: a group's name may have
-/// spaces.
-fn words(value: &Value) -> Vec<&str> {
+/// Reads a claim that is a list of strings, or one string of words with spaces between them. A
+/// list's items are not split, because a group's name may have spaces.
+fn string_list(value: &Value) -> Vec<&str> {
     match value {
         Value::Array(items) => items.iter().filter_map(Value::as_str).collect(),
         _ => value

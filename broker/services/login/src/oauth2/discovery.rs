@@ -6,9 +6,24 @@ use anyhow::Context as _;
 use serde_json::Value;
 use warren_config::auth::oauth2::{OAuth2, is_https};
 
-use crate::web::{Client, shown, with_query};
+use crate::web::{self, Client, redact_url, with_query};
 
-/// What a provider offers. All are HTTPS URLs.
+/// Why a provider's discovery document or key set could not be fetched.
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    #[error(transparent)]
+    Request(#[from] web::Error),
+    #[error("{url}: the answer has the status {status}")]
+    Status { url: String, status: u16 },
+    #[error("{url}: the answer is not JSON")]
+    NotJson { url: String },
+    #[error("the discovery document has no jwks_uri with HTTPS")]
+    NoKeySetUrl,
+    #[error("the answer is not a key set")]
+    NotAKeySet,
+}
+
+/// The URLs of a provider's endpoints. An endpoint that is unknown, or not HTTPS, is `None`.
 #[derive(Clone, Debug, Default)]
 pub struct Endpoints {
     pub jwks_uri: Option<String>,
@@ -17,13 +32,13 @@ pub struct Endpoints {
     pub end_session_endpoint: Option<String>,
 }
 
-/// A client with the TLS settings and the time limit for the provider.
+/// Creates an HTTP client with the TLS settings and the time limit for the provider.
 pub fn client(settings: &OAuth2) -> anyhow::Result<Client> {
     let timeout = Duration::from_millis(settings.timeout_ms);
     Client::new(&settings.tls, timeout, timeout).context("oauth2.tls_*")
 }
 
-/// Where the discovery document of this issuer is.
+/// The URL of the discovery document of `issuer`, with the configured path and parameters.
 pub fn discovery_url(settings: &OAuth2, issuer: &str) -> String {
     let path = settings.discovery_endpoint_path.trim_start_matches('/');
     let query: Vec<_> = settings
@@ -34,18 +49,19 @@ pub fn discovery_url(settings: &OAuth2, issuer: &str) -> String {
     with_query(&format!("{}/{path}", issuer.trim_end_matches('/')), &query)
 }
 
-/// Fetches the document at `url`, or else that of the configured issuer, if there is one. A
-/// configured endpoint overrides the document's. Nothing is cached.
+/// Finds the provider's endpoints in the discovery document at `url`, or else in that of the
+/// configured issuer, if there is one. A configured endpoint overrides the document's. Nothing is
+/// cached.
 pub async fn discover(
     client: &Client,
     settings: &OAuth2,
     url: Option<&str>,
-) -> Result<Endpoints, String> {
-    let own = settings
+) -> Result<Endpoints, FetchError> {
+    let issuer_url = settings
         .issuer
         .as_ref()
         .map(|issuer| discovery_url(settings, issuer));
-    let document = match url.or(own.as_deref()) {
+    let document = match url.or(issuer_url.as_deref()) {
         Some(url) => get_json(client, url).await?,
         None => Value::Null,
     };
@@ -67,12 +83,13 @@ pub async fn discover(
     })
 }
 
-pub(super) async fn get_json(client: &Client, url: &str) -> Result<Value, String> {
-    let place = shown(&url.parse().unwrap_or_default());
-    match client.get(url, &[]).await? {
-        (200, body) => {
-            serde_json::from_slice(&body).map_err(|_| format!("{place}: the answer is not JSON"))
-        }
-        (status, _) => Err(format!("{place}: the answer has the status {status}")),
+/// Fetches the JSON document at `url`. Any status but 200 is an error.
+pub(super) async fn get_json(client: &Client, url: &str) -> Result<Value, FetchError> {
+    let (status, body) = client.get(url, &[]).await?;
+
+    let url = redact_url(&url.parse().unwrap_or_default());
+    if status != 200 {
+        return Err(FetchError::Status { url, status });
     }
+    serde_json::from_slice(&body).map_err(|_| FetchError::NotJson { url })
 }

@@ -19,7 +19,7 @@ use openssl::rsa::Rsa;
 use openssl::x509::X509;
 use serde_json::Value;
 
-/// A shorter modulus can be factored with rented machines.
+/// The shortest RSA modulus that is accepted. A shorter one can be factored with rented machines.
 const RSA_BITS_MIN: u32 = 2_048;
 
 /// The y of the two pairs of points of order 8 on Ed25519, in hexadecimal. With those of 0, 1 and
@@ -29,37 +29,24 @@ const ORDER_8: [&str; 2] = [
     "7a03ac9277fdc74ec6cc392cfa53202a0f67100d760b3cba4fd84d3d706a17c7",
 ];
 
-/// OpenSSL, with [`Hmac`] for symmetric keys.
+/// The cryptography behind `jsonwebtoken`: OpenSSL, with [`Hmac`] to verify with symmetric keys.
 static CRYPTO: LazyLock<CryptoProvider> = LazyLock::new(|| CryptoProvider {
     verifier_factory: |algorithm, key| match key.family() {
         AlgorithmFamily::Hmac => {
             let secret = EncodingKey::from_secret(key.try_get_as_bytes()?);
-            Ok(Box::new(Hmac((DEFAULT_PROVIDER.signer_factory)(
-                algorithm, &secret,
-            )?)))
+            let signer = (DEFAULT_PROVIDER.signer_factory)(algorithm, &secret)?;
+            Ok(Box::new(Hmac(signer)))
         }
         _ => (DEFAULT_PROVIDER.verifier_factory)(algorithm, key),
     },
     ..DEFAULT_PROVIDER.clone()
 });
 
-/// Whether an encoded point of Ed25519 has small order, or is not in its canonical form.
-fn has_small_order(point: &[u8]) -> anyhow::Result<bool> {
-    let mut y = BigNum::from_slice(&Vec::from_iter(point.iter().rev().copied()))?;
-    if y.is_bit_set(255) {
-        y.clear_bit(255)?;
-    }
-    let minus_one = BigNum::from_hex_str(&format!("7{}ec", "f".repeat(61)))?;
-    Ok(y.num_bits() < 2
-        || y >= minus_one
-        || ORDER_8
-            .iter()
-            .any(|known| BigNum::from_hex_str(known).is_ok_and(|it| it == y)))
-}
-
+/// A key that verifies the signatures of tokens.
 pub(super) struct Key {
-    /// It is empty for a provider's key without a `kid`.
+    /// The id by which a token names the key. Empty for a provider's key without a `kid`.
     pub(super) id: String,
+    /// The only algorithms with which the key may be used.
     pub(super) algorithms: Vec<Algorithm>,
     material: DecodingKey,
 }
@@ -71,97 +58,47 @@ impl Key {
         if let Ok(jwk) = serde_json::from_str(text) {
             return Self::from_jwk(id, &jwk);
         }
-        // Configuration files indent the lines. Without a passphrase, OpenSSL would prompt for one.
-        let pem = text
-            .lines()
-            .map(str::trim)
-            .collect::<Vec<_>>()
-            .join("\n")
-            .into_bytes();
-        let public = PKey::public_key_from_pem_passphrase(&pem, b"")
-            .or_else(|_| X509::from_pem(&pem)?.public_key())
-            .or_else(|_| PKey::from_rsa(Rsa::public_key_from_pem_pkcs1(&pem)?))
-            .or_else(|_| {
-                PKey::public_key_from_der(
-                    &PKey::private_key_from_pem_passphrase(&pem, b"")?.public_key_to_der()?,
-                )
-            });
-        Self::from_public(
-            id,
-            &public
-                .ok()
-                .context("it is neither a JWK, nor a key or a certificate in PEM")?,
-        )
+
+        // Configuration files indent the lines.
+        let lines: Vec<_> = text.lines().map(str::trim).collect();
+        let public_key = public_key_from_pem(lines.join("\n").as_bytes())
+            .context("it is neither a JWK, nor a key or a certificate in PEM")?;
+        Self::from_public_key(id, &public_key)
     }
 
-    /// Also reads the type `MAC` and the algorithms' names of Cloud Foundry's UAA, and both
-    /// alphabets of Base64.
+    /// Reads a JWK that is meant for signatures. Beyond the standard, this accepts the key type
+    /// `MAC` and the algorithm names of Cloud Foundry's UAA.
     pub(super) fn from_jwk(id: &str, jwk: &Value) -> anyhow::Result<Self> {
-        const BASE64: GeneralPurpose = GeneralPurpose::new(
-            &base64::alphabet::URL_SAFE,
-            NO_PAD.with_decode_allow_trailing_bits(true),
-        );
-        let text = |name: &str| {
-            jwk[name]
-                .as_str()
-                .with_context(|| format!("the JWK lacks {name}"))
-        };
-        let bytes = |name: &str| {
-            let encoded = text(name)?
-                .trim_end_matches('=')
-                .replace('+', "-")
-                .replace('/', "_");
-            BASE64
-                .decode(encoded)
-                .ok()
-                .with_context(|| format!("the JWK's {name} is not Base64"))
-        };
-        let number = |name: &str| anyhow::Ok(BigNum::from_slice(&bytes(name)?)?);
-        let point = |curve| {
-            let group = EcGroup::from_curve_name(curve)?;
-            let x = number("x")?;
-            let y = number("y")?;
-            Self::from_public(
-                id,
-                &PKey::from_ec_key(EcKey::from_public_key_affine_coordinates(&group, &x, &y)?)?,
-            )
-        };
-        let secret = |secret: &[u8]| {
-            ensure!(!secret.is_empty(), "the secret is empty");
-            Ok(Self::new(id, DecodingKey::from_secret(secret)))
-        };
         let may_verify = jwk["key_ops"]
             .as_array()
-            .is_none_or(|all| all.iter().any(|operation| operation == "verify"));
-        ensure!(
-            may_verify && jwk["use"].as_str().is_none_or(|usage| usage == "sig"),
-            "it is not for signatures"
-        );
-        let mut key = match (text("kty")?, jwk["crv"].as_str()) {
-            ("RSA", _) => Self::from_public(
-                id,
-                &PKey::from_rsa(Rsa::from_public_components(number("n")?, number("e")?)?)?,
-            ),
-            ("EC", Some("P-256")) => point(Nid::X9_62_PRIME256V1),
-            ("EC", Some("P-384")) => point(Nid::SECP384R1),
-            ("OKP", Some("Ed25519")) => Self::from_public(
-                id,
-                &PKey::public_key_from_raw_bytes(&bytes("x")?, Id::ED25519)?,
-            ),
-            ("oct", _) => secret(&bytes("k")?),
-            ("MAC", _) => secret(text("value")?.as_bytes()),
+            .is_none_or(|operations| operations.iter().any(|operation| operation == "verify"));
+        let is_for_signatures = jwk["use"].as_str().is_none_or(|usage| usage == "sig");
+        ensure!(may_verify && is_for_signatures, "it is not for signatures");
+
+        let mut key = match (jwk_text(jwk, "kty")?, jwk["crv"].as_str()) {
+            ("RSA", _) => {
+                let modulus = jwk_number(jwk, "n")?;
+                let exponent = jwk_number(jwk, "e")?;
+                let rsa = Rsa::from_public_components(modulus, exponent)?;
+                Self::from_public_key(id, &PKey::from_rsa(rsa)?)?
+            }
+            ("EC", Some("P-256")) => Self::from_ec_jwk(id, jwk, Nid::X9_62_PRIME256V1)?,
+            ("EC", Some("P-384")) => Self::from_ec_jwk(id, jwk, Nid::SECP384R1)?,
+            ("OKP", Some("Ed25519")) => {
+                let point = jwk_bytes(jwk, "x")?;
+                let public_key = PKey::public_key_from_raw_bytes(&point, Id::ED25519)?;
+                Self::from_public_key(id, &public_key)?
+            }
+            ("oct", _) => Self::from_secret(id, &jwk_bytes(jwk, "k")?)?,
+            ("MAC", _) => Self::from_secret(id, jwk_text(jwk, "value")?.as_bytes())?,
             _ => bail!("its type is none of RSA, P-256, P-384, Ed25519 and oct"),
-        }?;
+        };
+
+        // `alg` can only narrow the algorithms of the key's type.
         if let Some(name) = jwk["alg"].as_str() {
-            let only = match name {
-                "HMACSHA256" => Some(HS256),
-                "HMACSHA384" => Some(HS384),
-                "HMACSHA512" => Some(HS512),
-                "SHA256withRSA" => Some(RS256),
-                "SHA512withRSA" => Some(RS512),
-                name => name.parse().ok(),
-            };
-            key.algorithms.retain(|algorithm| Some(*algorithm) == only);
+            let named_algorithm = parse_algorithm(name);
+            key.algorithms
+                .retain(|algorithm| Some(*algorithm) == named_algorithm);
             ensure!(
                 !key.algorithms.is_empty(),
                 "its alg is no signature algorithm for its type"
@@ -170,27 +107,45 @@ impl Key {
         Ok(key)
     }
 
-    fn from_public(id: &str, public: &PKey<Public>) -> anyhow::Result<Self> {
-        match public.id() {
-            Id::RSA if public.bits() < RSA_BITS_MIN => {
-                bail!("it has fewer than {RSA_BITS_MIN} bits")
+    /// Reads a JWK whose `x` and `y` are a point on the elliptic curve `curve`.
+    fn from_ec_jwk(id: &str, jwk: &Value, curve: Nid) -> anyhow::Result<Self> {
+        let group = EcGroup::from_curve_name(curve)?;
+        let x = jwk_number(jwk, "x")?;
+        let y = jwk_number(jwk, "y")?;
+        let ec_key = EcKey::from_public_key_affine_coordinates(&group, &x, &y)?;
+        Self::from_public_key(id, &PKey::from_ec_key(ec_key)?)
+    }
+
+    /// Creates a symmetric key for HMAC.
+    fn from_secret(id: &str, secret: &[u8]) -> anyhow::Result<Self> {
+        ensure!(!secret.is_empty(), "the secret is empty");
+        Ok(Self::new(id, DecodingKey::from_secret(secret)))
+    }
+
+    /// Converts OpenSSL's public key. Refuses unsupported types, and keys so weak that others could
+    /// sign for them.
+    fn from_public_key(id: &str, public_key: &PKey<Public>) -> anyhow::Result<Self> {
+        match public_key.id() {
+            Id::RSA => {
+                if public_key.bits() < RSA_BITS_MIN {
+                    bail!("it has fewer than {RSA_BITS_MIN} bits");
+                }
+                let rsa = public_key.rsa()?;
+                if rsa.e().num_bits() < 2 {
+                    bail!("anybody can sign for its exponent");
+                }
+                let der = rsa.public_key_to_der_pkcs1()?;
+                Ok(Self::new(id, DecodingKey::from_rsa_der(&der)))
             }
-            Id::RSA if public.rsa()?.e().num_bits() < 2 => {
-                bail!("anybody can sign for its exponent")
+            Id::ED25519 => {
+                let point = public_key.raw_public_key()?;
+                if has_small_order(&point)? {
+                    bail!("anybody can sign for it");
+                }
+                Ok(Self::new(id, DecodingKey::from_ed_der(&point)))
             }
-            Id::ED25519 if has_small_order(&public.raw_public_key()?)? => {
-                bail!("anybody can sign for it")
-            }
-            Id::RSA => Ok(Self::new(
-                id,
-                DecodingKey::from_rsa_der(&public.rsa()?.public_key_to_der_pkcs1()?),
-            )),
-            Id::ED25519 => Ok(Self::new(
-                id,
-                DecodingKey::from_ed_der(&public.raw_public_key()?),
-            )),
             Id::EC => {
-                let key = public.ec_key()?;
+                let key = public_key.ec_key()?;
                 let mut context = BigNumContext::new()?;
                 let algorithm = match key.group().curve_name() {
                     Some(Nid::X9_62_PRIME256V1) => ES256,
@@ -211,8 +166,9 @@ impl Key {
         }
     }
 
+    /// Creates a key that allows all algorithms of its family.
     fn new(id: &str, material: DecodingKey) -> Self {
-        // This fails for all keys but the process's first.
+        // Only the first call in a process installs the provider. Later ones fail, harmlessly.
         let _ = CRYPTO.install_default();
         Self {
             id: id.to_owned(),
@@ -225,12 +181,91 @@ impl Key {
         self.material.family() == AlgorithmFamily::Hmac
     }
 
+    /// Whether the token's signature is valid for this key and `algorithm`.
     pub(super) fn has_signed(&self, token: &str, algorithm: Algorithm) -> bool {
-        token.rsplit_once('.').is_some_and(|(message, signature)| {
-            jsonwebtoken::crypto::verify(signature, message.as_bytes(), &self.material, algorithm)
-                .unwrap_or(false)
-        })
+        let Some((message, signature)) = token.rsplit_once('.') else {
+            return false;
+        };
+        jsonwebtoken::crypto::verify(signature, message.as_bytes(), &self.material, algorithm)
+            .unwrap_or(false)
     }
+}
+
+/// Extracts the public key from PEM that holds a public key, a certificate or a private key.
+fn public_key_from_pem(pem: &[u8]) -> Option<PKey<Public>> {
+    // Without a passphrase, OpenSSL would prompt for one.
+    const PASSPHRASE: &[u8] = b"";
+
+    if let Ok(key) = PKey::public_key_from_pem_passphrase(pem, PASSPHRASE) {
+        return Some(key);
+    }
+    if let Ok(key) = X509::from_pem(pem).and_then(|certificate| certificate.public_key()) {
+        return Some(key);
+    }
+    if let Ok(key) = Rsa::public_key_from_pem_pkcs1(pem).and_then(PKey::from_rsa) {
+        return Some(key);
+    }
+    let private_key = PKey::private_key_from_pem_passphrase(pem, PASSPHRASE).ok()?;
+    let der = private_key.public_key_to_der().ok()?;
+    PKey::public_key_from_der(&der).ok()
+}
+
+/// Reads a JWK's member that must be a string.
+fn jwk_text<'a>(jwk: &'a Value, name: &str) -> anyhow::Result<&'a str> {
+    jwk[name]
+        .as_str()
+        .with_context(|| format!("the JWK lacks {name}"))
+}
+
+/// Decodes a JWK's member from Base64, in either alphabet and with or without padding.
+fn jwk_bytes(jwk: &Value, name: &str) -> anyhow::Result<Vec<u8>> {
+    const BASE64: GeneralPurpose = GeneralPurpose::new(
+        &base64::alphabet::URL_SAFE,
+        NO_PAD.with_decode_allow_trailing_bits(true),
+    );
+    let url_safe = jwk_text(jwk, name)?
+        .trim_end_matches('=')
+        .replace('+', "-")
+        .replace('/', "_");
+    BASE64
+        .decode(url_safe)
+        .ok()
+        .with_context(|| format!("the JWK's {name} is not Base64"))
+}
+
+/// Decodes a JWK's member as a big-endian number.
+fn jwk_number(jwk: &Value, name: &str) -> anyhow::Result<BigNum> {
+    Ok(BigNum::from_slice(&jwk_bytes(jwk, name)?)?)
+}
+
+/// Parses an algorithm's standard name, or the name that Cloud Foundry's UAA has for it.
+fn parse_algorithm(name: &str) -> Option<Algorithm> {
+    match name {
+        "HMACSHA256" => Some(HS256),
+        "HMACSHA384" => Some(HS384),
+        "HMACSHA512" => Some(HS512),
+        "SHA256withRSA" => Some(RS256),
+        "SHA512withRSA" => Some(RS512),
+        _ => name.parse().ok(),
+    }
+}
+
+/// Whether an encoded point of Ed25519 has small order, or is not in its canonical form.
+fn has_small_order(point: &[u8]) -> anyhow::Result<bool> {
+    // A point is encoded as its y in little-endian order, with the sign of x in the top bit.
+    let big_endian: Vec<u8> = point.iter().rev().copied().collect();
+    let mut y = BigNum::from_slice(&big_endian)?;
+    if y.is_bit_set(255) {
+        y.clear_bit(255)?;
+    }
+
+    // This is -1 modulo the prime 2^255 - 19. Any greater y is not canonical.
+    let minus_one = BigNum::from_hex_str(&format!("7{}ec", "f".repeat(61)))?;
+    let is_zero_or_one = y.num_bits() < 2;
+    let has_order_8 = ORDER_8
+        .iter()
+        .any(|hex| BigNum::from_hex_str(hex).is_ok_and(|weak_y| weak_y == y));
+    Ok(is_zero_or_one || y >= minus_one || has_order_8)
 }
 
 /// Replaces the verifier of `jsonwebtoken-openssl` 2.0, which panics if a signature has the wrong
@@ -241,7 +276,11 @@ impl Verifier<Vec<u8>> for Hmac {
     fn verify(&self, message: &[u8], given: &Vec<u8>) -> Result<(), signature::Error> {
         let expected = self.0.try_sign(message)?;
         let is_valid = given.len() == expected.len() && openssl::memcmp::eq(given, &expected);
-        is_valid.then_some(()).ok_or_else(signature::Error::new)
+        if is_valid {
+            Ok(())
+        } else {
+            Err(signature::Error::new())
+        }
     }
 }
 

@@ -14,19 +14,21 @@ use warren_config::auth::oauth2::OAuth2;
 use warren_machines::auth::Denial;
 use warren_session::logins::Trace;
 
-use super::discovery::{client, discover, get_json};
+use super::discovery::{FetchError, client, discover, get_json};
 use super::key::Key;
 use crate::web::Client;
 
 /// The least time between the starts of two fetches, because any stranger can cause one.
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-/// For how long a withdrawn key stays valid.
+/// The time between regular fetches, and so for how long a withdrawn key stays valid.
 const REFRESH: Duration = Duration::from_secs(3_600);
 
 /// The memory for logins that wait: a node's 10,000 connections, each with a token of 4 KiB and its
 /// task.
 const WAITING_KIB_MAX: usize = 10_000 * (4 + TASK_KIB);
+
+/// The memory that a waiting login takes beside its token.
 const TASK_KIB: usize = 4;
 
 static FETCHES: LazyLock<IntCounterVec> = LazyLock::new(|| {
@@ -43,112 +45,184 @@ static KEYS: LazyLock<IntGauge> = LazyLock::new(|| {
     ))
 });
 
+/// An OAuth 2 provider, as the source of the keys that verify its tokens.
 pub(super) struct Provider {
     settings: OAuth2,
     client: Client,
+    /// Wakes the waiting logins and the fetching task when it changes.
     state: watch::Sender<State>,
-    task: Once,
-    /// A permit is a KiB.
-    waiting: Semaphore,
+    /// Starts the fetching task at the first login that needs the provider.
+    start_fetching: Once,
+    /// Bounds the memory of the logins that wait for a fetch. A permit is a KiB.
+    waiting_kib: Semaphore,
 }
 
+/// The latest key set, and the schedule for the next fetch.
 #[derive(Default)]
 struct State {
     keys: Arc<[Key]>,
-    /// The id of each member of the set that is not among the keys, and the reason.
-    unusable: Vec<(String, String)>,
+    unusable_keys: Vec<UnusableKey>,
     schedule: Schedule,
+}
+
+/// A member of the provider's key set that is not used for verification.
+struct UnusableKey {
+    id: String,
+    reason: String,
+}
+
+impl State {
+    fn has_key(&self, id: &str) -> bool {
+        self.keys.iter().any(|key| key.id == id)
+    }
+
+    /// Returns the keys, or the reason why the key `id` is not among them if a reason is known.
+    fn keys_or_denial(&self, id: &str) -> Result<Arc<[Key]>, Denial> {
+        if self.has_key(id) {
+            return Ok(Arc::clone(&self.keys));
+        }
+        if let FetchStatus::Failed(error) = &self.schedule.status {
+            return Err(Denial::Failed(format!(
+                "the provider's keys cannot be fetched: {error}"
+            )));
+        }
+        if let Some(key) = self.unusable_keys.iter().find(|key| key.id == id) {
+            return Err(Denial::Refused(format!(
+                "the provider's key {id:?} is not used: {}",
+                key.reason
+            )));
+        }
+
+        // The caller lists the known keys in the trace, and refuses the token.
+        Ok(Arc::clone(&self.keys))
+    }
 }
 
 /// Decides when keys are fetched, and which logins wait for that.
 #[derive(Default)]
 struct Schedule {
     /// When the latest fetch began.
-    began: Option<Instant>,
-    /// `None` until it has ended.
-    outcome: Option<Result<(), String>>,
-    /// A login has missed its key, and the latest fetch may have been too early for it.
-    is_wanted: bool,
+    began_at: Option<Instant>,
+    status: FetchStatus,
+    /// A login has missed its key, and the latest fetch may have been too early for that key.
+    is_fetch_wanted: bool,
+}
+
+/// How far the latest fetch has come.
+#[derive(Clone, Debug, Default, PartialEq)]
+enum FetchStatus {
+    /// The fetch is under way, or the first one has yet to begin.
+    #[default]
+    Pending,
+    Succeeded,
+    /// The fetch has failed, with this text for the logins that needed it.
+    Failed(String),
 }
 
 impl Schedule {
-    /// When the next fetch begins, once the latest has ended. `None`: at once.
-    fn due(&self) -> Option<Instant> {
-        let is_current = self.outcome == Some(Ok(())) && !self.is_wanted;
-        Some(self.began? + if is_current { REFRESH } else { INTERVAL_MIN })
+    /// When the next fetch begins, once the latest has ended. `None` means at once.
+    fn next_fetch_at(&self) -> Option<Instant> {
+        let are_keys_current = self.status == FetchStatus::Succeeded && !self.is_fetch_wanted;
+        let interval = if are_keys_current {
+            REFRESH
+        } else {
+            INTERVAL_MIN
+        };
+        Some(self.began_at? + interval)
     }
 
-    fn begin(&mut self, now: Instant) {
+    fn begin_fetch(&mut self, now: Instant) {
         *self = Self {
-            began: Some(now),
-            outcome: None,
-            is_wanted: false,
+            began_at: Some(now),
+            status: FetchStatus::Pending,
+            is_fetch_wanted: false,
         };
     }
 
-    /// Notes that a login lacks its key, and returns whether it should wait. A login that cannot
-    /// wait still causes the next fetch, so that its client's retry succeeds.
-    fn miss(&mut self, arrived: Instant, deadline: Instant) -> bool {
-        if self.outcome.is_none() {
+    /// Notes that a login lacks its key. Even a login that cannot wait causes the next fetch, so
+    /// that its client's retry succeeds.
+    fn on_missing_key(&mut self, arrived_at: Instant) {
+        if self.status != FetchStatus::Pending && self.began_before(arrived_at) {
+            self.is_fetch_wanted = true;
+        }
+    }
+
+    /// Whether a login that lacks its key should wait: a fetch is under way, or the latest one is
+    /// older than the login and the next one begins before the login's deadline.
+    fn should_wait(&self, arrived_at: Instant, deadline: Instant) -> bool {
+        if self.status == FetchStatus::Pending {
             return true;
         }
-        let is_outdated = self.began < Some(arrived);
-        self.is_wanted |= is_outdated;
-        is_outdated && self.due() < Some(deadline)
+        self.began_before(arrived_at) && self.next_fetch_at() < Some(deadline)
+    }
+
+    /// Whether no fetch has begun at or after `time`.
+    fn began_before(&self, time: Instant) -> bool {
+        self.began_at.is_none_or(|began_at| began_at < time)
     }
 }
 
 impl Provider {
     pub(super) fn new(settings: &OAuth2) -> anyhow::Result<Arc<Self>> {
-        // A rate needs its counter before the first event.
-        ["ok", "failed"]
-            .into_iter()
-            .for_each(|result| FETCHES.with_label_values(&[result]).inc_by(0));
+        // Prometheus can only compute a rate if the counter exists before the first event.
+        for result in ["ok", "failed"] {
+            FETCHES.with_label_values(&[result]).inc_by(0);
+        }
         LazyLock::force(&KEYS);
-        let state = watch::Sender::default();
-        let waiting = Semaphore::new(WAITING_KIB_MAX);
+
         Ok(Arc::new(Self {
             settings: settings.clone(),
             client: client(settings)?,
-            state,
-            task: Once::new(),
-            waiting,
+            state: watch::Sender::default(),
+            start_fetching: Once::new(),
+            waiting_kib: Semaphore::new(WAITING_KIB_MAX),
         }))
     }
 
-    /// The keys, as soon as `id` is among them or waiting is of no use. The caller ends the wait
-    /// after `timeout_ms`.
+    /// Returns the provider's keys, as soon as the key `id` is among them or waiting for a fetch is
+    /// of no use. The caller must end the wait after `oauth2.timeout_ms`.
     pub(super) async fn keys_for(
         self: &Arc<Self>,
         id: &str,
         token_len: usize,
         trace: &Trace,
     ) -> Result<Arc<[Key]>, Denial> {
-        let arrived = Instant::now();
-        let deadline = arrived + Duration::from_millis(self.settings.timeout_ms);
-        self.task
-            .call_once(|| drop(tokio::spawn(Arc::clone(self).keep_current())));
-        let room = self
-            .waiting
-            .try_acquire_many(u32::try_from(token_len / 1_024 + TASK_KIB).unwrap_or(u32::MAX));
-        let has_key = |state: &State| state.keys.iter().any(|key| key.id == id);
-        if !has_key(&self.state.borrow()) {
+        let arrived_at = Instant::now();
+        let deadline = arrived_at + Duration::from_millis(self.settings.timeout_ms);
+        self.start_fetching.call_once(|| {
+            tokio::spawn(Arc::clone(self).keep_keys_current());
+        });
+
+        // Only a login that has to wait fails for lack of this permit.
+        let login_kib = u32::try_from(token_len / 1_024 + TASK_KIB).unwrap_or(u32::MAX);
+        let memory_permit = self.waiting_kib.try_acquire_many(login_kib);
+
+        if !self.state.borrow().has_key(id) {
             trace.note(|| {
-                format!("the key {id:?} is not known, so the provider is asked, at most once in {INTERVAL_MIN:?}")
+                format!(
+                    "the key {id:?} is not known, so the provider is asked, at most once in \
+                     {INTERVAL_MIN:?}"
+                )
             });
         }
+
         let mut changes = self.state.subscribe();
         loop {
-            let mut waits = false;
+            let mut should_wait = false;
             self.state.send_if_modified(|state| {
-                let due = state.schedule.due();
-                waits = !has_key(state) && state.schedule.miss(arrived, deadline);
-                state.schedule.due() != due
+                if state.has_key(id) {
+                    return false;
+                }
+                let previous_fetch_time = state.schedule.next_fetch_at();
+                state.schedule.on_missing_key(arrived_at);
+                should_wait = state.schedule.should_wait(arrived_at, deadline);
+                // The fetching task is woken only if its next fetch has moved.
+                state.schedule.next_fetch_at() != previous_fetch_time
             });
-            if !waits {
+            if !should_wait {
                 break;
             }
-            if room.is_err() {
+            if memory_permit.is_err() {
                 return Err(Denial::Failed(
                     "too many logins wait for the provider's keys".into(),
                 ));
@@ -158,75 +232,79 @@ impl Provider {
                 .await
                 .expect("the provider has the sender");
         }
-        let state = self.state.borrow();
-        match (
-            &state.schedule.outcome,
-            state.unusable.iter().find(|(unusable, _)| unusable == id),
-        ) {
-            _ if has_key(&state) => Ok(Arc::clone(&state.keys)),
-            (Some(Err(error)), _) => Err(Denial::Failed(format!(
-                "the provider's keys cannot be fetched: {error}"
-            ))),
-            (_, Some((_, reason))) => Err(Denial::Refused(format!(
-                "the provider's key {id:?} is not used: {reason}"
-            ))),
-            _ => Ok(Arc::clone(&state.keys)),
-        }
+        self.state.borrow().keys_or_denial(id)
     }
 
-    async fn keep_current(self: Arc<Self>) {
+    /// Fetches the keys whenever the schedule says so, for as long as the process lives.
+    async fn keep_keys_current(self: Arc<Self>) {
         let mut changes = self.state.subscribe();
         loop {
-            let due = changes.borrow_and_update().schedule.due();
-            if let Some(due) = due.filter(|due| Instant::now() < *due) {
-                let _ = timeout_at(due, changes.changed()).await;
+            let next_fetch_at = changes.borrow_and_update().schedule.next_fetch_at();
+            if let Some(next_fetch_at) = next_fetch_at
+                && Instant::now() < next_fetch_at
+            {
+                // A login may bring the fetch forward meanwhile.
+                let _ = timeout_at(next_fetch_at, changes.changed()).await;
                 continue;
             }
+
             self.state
-                .send_modify(|state| state.schedule.begin(Instant::now()));
-            let outcome = self.fetch().await;
-            FETCHES
-                .with_label_values(&[if outcome.is_ok() { "ok" } else { "failed" }])
-                .inc();
-            if let Err(error) = &outcome {
-                tracing::warn!(%error, "the OAuth 2 provider's keys cannot be fetched; the known keys stay in use");
-            }
+                .send_modify(|state| state.schedule.begin_fetch(Instant::now()));
+            let status = match self.fetch_keys().await {
+                Ok(()) => {
+                    FETCHES.with_label_values(&["ok"]).inc();
+                    FetchStatus::Succeeded
+                }
+                Err(error) => {
+                    FETCHES.with_label_values(&["failed"]).inc();
+                    tracing::warn!(
+                        %error,
+                        "the OAuth 2 provider's keys cannot be fetched; the known keys stay in use"
+                    );
+                    FetchStatus::Failed(error.to_string())
+                }
+            };
             self.state
-                .send_modify(|state| state.schedule.outcome = Some(outcome));
+                .send_modify(|state| state.schedule.status = status);
         }
     }
 
-    async fn fetch(&self) -> Result<(), String> {
-        let mut url = self.settings.jwks_uri.clone();
-        if url.is_none() {
-            url = discover(&self.client, &self.settings, None).await?.jwks_uri;
-        }
-        let set = get_json(
-            &self.client,
-            &url.ok_or("the discovery document has no jwks_uri with HTTPS")?,
-        )
-        .await?;
+    /// Fetches the provider's key set, and replaces the known keys with its usable members.
+    async fn fetch_keys(&self) -> Result<(), FetchError> {
+        let url = match &self.settings.jwks_uri {
+            Some(url) => url.clone(),
+            None => {
+                let endpoints = discover(&self.client, &self.settings, None).await?;
+                endpoints.jwks_uri.ok_or(FetchError::NoKeySetUrl)?
+            }
+        };
+        let key_set = get_json(&self.client, &url).await?;
+        let jwks = key_set["keys"].as_array().ok_or(FetchError::NotAKeySet)?;
+
         let mut keys = Vec::new();
-        let mut unusable = Vec::new();
-        for jwk in set["keys"]
-            .as_array()
-            .ok_or("the answer is not a key set")?
-        {
+        let mut unusable_keys = Vec::new();
+        for jwk in jwks {
             let id = jwk["kid"].as_str().unwrap_or_default();
             match Key::from_jwk(id, jwk) {
                 Ok(key) if !key.is_symmetric() => keys.push(key),
-                Ok(_) => unusable.push((
-                    id.to_owned(),
-                    "anybody can sign with a published symmetric key".into(),
-                )),
-                Err(reason) => unusable.push((id.to_owned(), reason.to_string())),
+                Ok(_) => unusable_keys.push(UnusableKey {
+                    id: id.to_owned(),
+                    reason: "anybody can sign with a published symmetric key".into(),
+                }),
+                Err(error) => unusable_keys.push(UnusableKey {
+                    id: id.to_owned(),
+                    reason: error.to_string(),
+                }),
             }
             // Validating thousands of keys must not hold up the logins on this thread.
             tokio::task::yield_now().await;
         }
+
         KEYS.set(keys.len().try_into().unwrap_or(i64::MAX));
-        self.state
-            .send_modify(|state| (state.keys, state.unusable) = (keys.into(), unusable));
+        self.state.send_modify(|state| {
+            state.keys = keys.into();
+            state.unusable_keys = unusable_keys;
+        });
         Ok(())
     }
 }
@@ -239,12 +317,13 @@ mod tests {
     fn a_login_waits_for_a_fetch_that_can_help_it() {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
-        let ok = Some(Ok(()));
-        let failed = Some(Err(String::new()));
-        assert!(Schedule::default().miss(at(0), at(8)) && Schedule::default().due().is_none());
+        let ok = FetchStatus::Succeeded;
+        let failed = FetchStatus::Failed(String::new());
+        assert!(Schedule::default().should_wait(at(0), at(8)));
+        assert!(Schedule::default().next_fetch_at().is_none());
         // A fetch began in second 100, and a login has 8 s.
         for (outcome, arrived, waits, due) in [
-            (&None, 101, true, 110),
+            (&FetchStatus::Pending, 101, true, 110),
             (&ok, 99, false, 3_700),
             (&ok, 101, false, 110),
             (&ok, 103, true, 110),
@@ -253,12 +332,14 @@ mod tests {
             (&failed, 103, true, 110),
         ] {
             let mut schedule = Schedule {
-                is_wanted: true,
+                is_fetch_wanted: true,
                 ..Schedule::default()
             };
-            schedule.begin(at(100));
-            schedule.outcome.clone_from(outcome);
-            let decided = (schedule.miss(at(arrived), at(arrived + 8)), schedule.due());
+            schedule.begin_fetch(at(100));
+            schedule.status.clone_from(outcome);
+            schedule.on_missing_key(at(arrived));
+            let should_wait = schedule.should_wait(at(arrived), at(arrived + 8));
+            let decided = (should_wait, schedule.next_fetch_at());
             assert_eq!(
                 decided,
                 (waits, Some(at(due))),

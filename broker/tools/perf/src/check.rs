@@ -13,10 +13,11 @@ use std::{
     io::Write,
     os::unix::process::CommandExt as _,
     process::{Command, Stdio},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     signal::unix::{SignalKind, signal},
     task::{JoinSet, spawn_blocking},
@@ -25,8 +26,8 @@ use tokio::{
 use warren_client::Connection;
 
 use self::{
-    client::Watch,
-    history::{History, check},
+    client::ClientStatus,
+    history::{Account, History, check},
 };
 use crate::connection::{GOODBYE, at_any_node, open};
 use crate::{Error, Options, topology};
@@ -35,8 +36,10 @@ mod client;
 pub mod history;
 mod mqtt;
 
-/// A client gives its node up after this time of silence, or if a call takes this long.
+/// A client gives its node up after this time of silence.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// A client gives its node up if a request has no reply after this time.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How often the run looks at its clients.
@@ -56,70 +59,76 @@ struct Shared {
     state: Mutex<State>,
 }
 
+/// What the clients have observed so far, and what the run tells them.
 #[derive(Default)]
 struct State {
     history: History,
     /// The publishers, then the consumers.
-    watches: Vec<Watch>,
+    clients: Vec<ClientStatus>,
     /// The number of faults that have been repaired. When it rises, clients that failed over return
     /// to their own node.
-    repaired: u32,
+    repaired_faults: u32,
     /// Publishers send no new messages, because the time is over or a signal has arrived.
     is_ending: bool,
-    /// The number of signals so far.
+    /// The number of SIGINT, SIGTERM and SIGHUP signals so far.
     signals: u32,
     /// How often an MQTT client was told that its session is not present.
     lost_sessions: u32,
 }
 
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+/// How a wait for a condition has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wait {
+    Done,
+    TimedOut,
+}
 
-    /// Waits until `is_done` holds. Returns false if `limit` passes first.
-    async fn until(&self, limit: Duration, is_done: impl Fn(&State) -> bool) -> bool {
-        let began = Instant::now();
-        while !is_done(&self.state()) {
-            if began.elapsed() > limit {
-                return false;
+impl Shared {
+    /// Polls the state until `is_done` holds, or `limit` has passed.
+    async fn wait_until(&self, limit: Duration, is_done: impl Fn(&State) -> bool) -> Wait {
+        let began_at = Instant::now();
+        while !is_done(&self.state.lock()) {
+            if began_at.elapsed() > limit {
+                return Wait::TimedOut;
             }
             sleep(POLL_INTERVAL).await;
         }
-        true
+        Wait::Done
     }
 
-    /// Waits until every client has made progress that was not under way at the call, or a signal
-    /// ends the run.
-    async fn clients_go_on(&self, limit: Duration) -> Result<(), Error> {
-        let from = Instant::now() + IN_FLIGHT;
-        let is_done = |state: &State| {
-            state.is_ending || state.watches.iter().all(|watch| watch.progressed > from)
-        };
-        if self.until(IN_FLIGHT + limit, is_done).await {
-            return Ok(());
+    /// Waits until every client has got a confirm or a delivery that was not yet in flight at the
+    /// call, or a signal ends the run. Fails with [`Error::Stalled`] after `limit`.
+    async fn wait_for_progress(&self, limit: Duration) -> Result<(), Error> {
+        let in_flight_until = Instant::now() + IN_FLIGHT;
+        let has_progressed = |client: &ClientStatus| client.progressed_at > in_flight_until;
+        let is_done = |state: &State| state.is_ending || state.clients.iter().all(has_progressed);
+
+        match self.wait_until(IN_FLIGHT + limit, is_done).await {
+            Wait::Done => Ok(()),
+            Wait::TimedOut => Err(self.stall_error(limit, |client| !has_progressed(client))),
         }
-        Err(self.stalled(limit, |watch| watch.progressed <= from))
     }
 
-    fn stalled(&self, limit: Duration, is_stalled: impl Fn(&Watch) -> bool) -> Error {
-        let state = self.state();
-        let stalled: Vec<&Watch> = state
-            .watches
+    /// The error that says how many clients still wait after `limit`, with the last error of one.
+    fn stall_error(&self, limit: Duration, is_stalled: impl Fn(&ClientStatus) -> bool) -> Error {
+        let state = self.state.lock();
+        let clients = &state.clients;
+        let stalled_clients: Vec<_> = clients.iter().filter(|client| is_stalled(client)).collect();
+
+        let mut waiting = format!(
+            "{} of {} clients wait",
+            stalled_clients.len(),
+            clients.len()
+        );
+        if let Some(error) = stalled_clients
             .iter()
-            .filter(|watch| is_stalled(watch))
-            .collect();
-        let error = stalled.iter().find_map(|watch| watch.error.as_ref());
-        let cause = error.map_or_else(String::new, |error| {
-            format!("; the last error of one: {error}")
-        });
+            .find_map(|client| client.error.as_ref())
+        {
+            waiting.push_str(&format!("; the last error of one: {error}"));
+        }
         Error::Stalled {
             seconds: limit.as_secs(),
-            waiting: format!(
-                "{} of {} clients wait{cause}",
-                stalled.len(),
-                state.watches.len()
-            ),
+            waiting,
         }
     }
 }
@@ -128,26 +137,60 @@ impl Shared {
 /// have passed [`Options::checked`]. SIGINT, SIGTERM and SIGHUP end the run early and in good
 /// order; a second signal also ends the wait for missing messages.
 ///
+/// # Errors
+///
 /// Fails with [`Error::Violations`] if the broker broke a guarantee, and with [`Error::Stalled`] if
 /// clients do not go on within `--stall` seconds after a fault was repaired.
 pub fn run(options: Options, out: &mut impl Write) -> Result<(), Error> {
     let runtime = super::runtime(options.threads)?;
-    let message_groups = options
-        .keys
-        .filter(|_| options.message_groups)
-        .map_or(0, u64::from);
-    let state = Mutex::new(State {
-        history: History {
-            message_groups,
-            ..History::default()
-        },
-        ..State::default()
+
+    let mut state = State::default();
+    if options.message_groups {
+        state.history.message_groups = options.keys.map_or(0, u64::from);
+    }
+    let shared = Arc::new(Shared {
+        options,
+        state: Mutex::new(state),
     });
-    runtime.block_on(perform(&Arc::new(Shared { options, state }), out))
+    runtime.block_on(run_phases(&shared, out))
 }
 
-async fn perform(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error> {
+/// Declares the queues, runs the clients through the faults, prints the account, and cleans up.
+/// Once the clients have started, an error does not skip the later phases; the first error is
+/// returned.
+async fn run_phases(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error> {
     let options = &shared.options;
+    listen_for_signals(shared)?;
+    if options.is_mqtt() {
+        mqtt::create_sessions(options).await?;
+    } else {
+        declare_queues(options).await?;
+    }
+
+    let mut client_tasks = JoinSet::new();
+    for index in 0..options.publishers + options.consumers {
+        shared.state.lock().clients.push(ClientStatus::new());
+        client_tasks.spawn(client::run(shared.clone(), index));
+    }
+
+    let faults_result = run_faults(shared, out).await;
+    let second_signal = shared.wait_until(Duration::MAX, |state| state.signals > 1);
+    let account_result = tokio::select! {
+        result = drain_and_account(shared, out) => result,
+        _ = second_signal => Err(Error::Interrupted),
+    };
+    client_tasks.shutdown().await;
+
+    let clean_up_result = if options.delete {
+        clean_up(options).await
+    } else {
+        Ok(())
+    };
+    faults_result.and(account_result).and(clean_up_result)
+}
+
+/// Starts tasks that count SIGINT, SIGTERM and SIGHUP, and end the run at the first of them.
+fn listen_for_signals(shared: &Arc<Shared>) -> Result<(), Error> {
     for kind in [
         SignalKind::interrupt(),
         SignalKind::terminate(),
@@ -157,45 +200,27 @@ async fn perform(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error
         let shared = shared.clone();
         tokio::spawn(async move {
             while signal.recv().await.is_some() {
-                let mut state = shared.state();
-                (state.is_ending, state.signals) = (true, state.signals + 1);
+                let mut state = shared.state.lock();
+                state.is_ending = true;
+                state.signals += 1;
             }
         });
     }
-    if options.is_mqtt() {
-        mqtt::declare(options).await
-    } else {
-        declare(options).await
-    }?;
-    let mut clients = JoinSet::new();
-    for index in 0..options.publishers + options.consumers {
-        shared.state().watches.push(Watch::new());
-        clients.spawn(client::run(shared.clone(), index));
-    }
-    let worked = work(shared, out).await;
-    let accounted = tokio::select! {
-        accounted = finish(shared, out) => accounted,
-        _ = shared.until(Duration::MAX, |state| state.signals > 1) => Err(Error::Interrupted),
-    };
-    clients.shutdown().await;
-    let deleted = if options.delete {
-        clean_up(options).await
-    } else {
-        Ok(())
-    };
-    worked.and(accounted).and(deleted)
+    Ok(())
 }
 
 /// Declares each queue through another node, because brokers place a queue's leader where it is
-/// declared. A node may have yet to join.
-async fn declare(options: &Options) -> Result<(), Error> {
+/// declared. Fails if a queue has messages or consumers already.
+async fn declare_queues(options: &Options) -> Result<(), Error> {
     for (queue, uri) in (0..options.queues).zip(options.uri.iter().cycle()) {
         let mut control = match open(uri, options.stall(), 0).await {
             Ok(control) => control,
-            Err(_) => connect(options).await?,
+            // That node may have yet to join the cluster.
+            Err(_) => connect_to_any_node(options).await?,
         };
         control.send(&topology::declaration(options, queue, false));
-        if control.queue_counts().await? != (0, 0) {
+        let (messages, consumers) = control.queue_counts().await?;
+        if messages > 0 || consumers > 0 {
             return Err(Error::QueueInUse(options.queue_name(queue).into()));
         }
         control.close(GOODBYE).await?;
@@ -203,114 +228,147 @@ async fn declare(options: &Options) -> Result<(), Error> {
     Ok(())
 }
 
-/// Lets the clients work for `--seconds`, with one fault after the other. The first fault is never
-/// left out.
-async fn work(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
+/// Causes and repairs one fault after the other, for `--seconds` or with `--once` each fault once,
+/// and prints the clients' pause for each. The first fault is caused however short the time is.
+async fn run_faults(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
     let options = &shared.options;
-    let began = Instant::now();
-    let length = Duration::from_secs_f64(options.seconds);
+    let began_at = Instant::now();
+    let duration = Duration::from_secs_f64(options.seconds);
     let (faults, _) = options.fault.as_chunks::<3>();
-    let width = faults
+    let name_width = faults
         .iter()
         .map(|[name, ..]| name.chars().count())
         .max()
         .unwrap_or(0);
-    for (count, [name, cause, repair]) in (1..).zip(faults.iter().cycle()) {
-        shared.clients_go_on(options.stall()).await?;
-        if shared.state().is_ending {
+
+    for (fault_count, [name, cause, repair]) in (1..).zip(faults.iter().cycle()) {
+        shared.wait_for_progress(options.stall()).await?;
+        if shared.state.lock().is_ending {
             break;
         }
-        let at_s = began.elapsed().as_secs();
-        shared.state().watches.iter_mut().for_each(Watch::reset);
-        let caused = shell(cause).await;
-        if caused.is_ok() {
-            // Clients that still wait show in the pause.
-            let _waiting = shared.clients_go_on(FAULT_MAX).await;
+
+        let at_s = began_at.elapsed().as_secs();
+        for client in &mut shared.state.lock().clients {
+            client.reset();
         }
-        caused.and(shell(repair).await)?;
-        let went_on = shared.clients_go_on(options.stall()).await;
-        writeln!(
-            out,
-            "{at_s:>4} s  {name:<width$}  {}",
-            pauses(&shared.state().watches)
-        )?;
-        went_on?;
-        if (options.once && count == faults.len()) || (!options.once && began.elapsed() >= length) {
+        cause_and_repair(shared, cause, repair).await?;
+
+        // The pause is printed even if the clients have stalled.
+        let recovery_result = shared.wait_for_progress(options.stall()).await;
+        let pauses = describe_pauses(&shared.state.lock().clients);
+        writeln!(out, "{at_s:>4} s  {name:<name_width$}  {pauses}")?;
+        recovery_result?;
+
+        let is_last_fault = if options.once {
+            fault_count == faults.len()
+        } else {
+            began_at.elapsed() >= duration
+        };
+        if is_last_fault {
             return Ok(());
         }
-        shared.state().repaired += 1;
+        shared.state.lock().repaired_faults += 1;
     }
-    let left = length.saturating_sub(began.elapsed());
-    shared.until(left, |state| state.is_ending).await;
-    shared.clients_go_on(options.stall()).await
+
+    // There are no faults, or a signal has arrived.
+    let time_left = duration.saturating_sub(began_at.elapsed());
+    shared.wait_until(time_left, |state| state.is_ending).await;
+    shared.wait_for_progress(options.stall()).await
+}
+
+/// Runs the shell command `cause`, waits for the clients to go on, and runs `repair`. The repair
+/// runs even if `cause` has failed.
+async fn cause_and_repair(shared: &Shared, cause: &str, repair: &str) -> Result<(), Error> {
+    let cause_result = run_shell_command(cause).await;
+    if cause_result.is_ok() {
+        // A stall is no error here: clients that still wait show in the pause.
+        let _ = shared.wait_for_progress(FAULT_MAX).await;
+    }
+    let repair_result = run_shell_command(repair).await;
+    cause_result.and(repair_result)
 }
 
 /// Describes the longest pause of the clients that kept their connection, and of those that lost
 /// it.
-fn pauses(watches: &[Watch]) -> String {
-    let parts = [(false, "stayed connected"), (true, "reconnected")].map(|(has_failed, what)| {
-        let group = || {
-            watches
-                .iter()
-                .filter(|watch| watch.error.is_some() == has_failed)
-        };
-        let longest = group().map(Watch::longest_pause).max()?;
-        let seconds = longest.as_secs_f64();
-        Some(format!(
-            "{seconds:.2} s for {} clients that {what}",
-            group().count()
-        ))
-    });
-    format!(
-        "pause {}",
-        parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
-    )
+fn describe_pauses(clients: &[ClientStatus]) -> String {
+    let (connected_clients, reconnected_clients): (Vec<_>, Vec<_>) =
+        clients.iter().partition(|client| client.error.is_none());
+
+    let mut descriptions = Vec::new();
+    for (group, label) in [
+        (connected_clients, "stayed connected"),
+        (reconnected_clients, "reconnected"),
+    ] {
+        if let Some(longest) = group.iter().map(|client| client.longest_pause()).max() {
+            let seconds = longest.as_secs_f64();
+            let count = group.len();
+            descriptions.push(format!("{seconds:.2} s for {count} clients that {label}"));
+        }
+    }
+    format!("pause {}", descriptions.join(", "))
 }
 
-/// Stops the publishers, waits for the consumers, and prints the account. A confirmed message
-/// counts as lost if it has not arrived when nothing has been delivered for `--stall` seconds.
-async fn finish(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
+/// Stops the publishers, waits for the consumers, prints the account, and returns the verdict.
+async fn drain_and_account(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
     let options = &shared.options;
-    let stall = shared.options.stall();
-    shared.state().is_ending = true;
-    let is_confirmed = |state: &State| state.watches.iter().all(|watch| !watch.awaits_confirms);
-    let is_confirmed = shared.until(stall, is_confirmed).await;
-    let began = Instant::now();
-    let account = loop {
-        sleep(IN_FLIGHT).await;
-        let state = shared.state();
-        let progressed = state.watches.iter().map(|watch| watch.progressed);
-        let quiet = progressed.fold(began, Instant::max).elapsed();
-        if quiet >= IN_FLIGHT {
-            let account = check(&state.history);
-            if account.lost() == 0 || quiet >= stall {
-                break account;
-            }
-        }
-    };
+    let stall = options.stall();
+
+    shared.state.lock().is_ending = true;
+    let is_all_confirmed =
+        |state: &State| state.clients.iter().all(|client| !client.awaits_confirms);
+    let wait_for_confirms = shared.wait_until(stall, is_all_confirmed).await;
+    let account = wait_for_final_account(shared).await;
     write!(out, "{account}")?;
-    if let sessions @ 1.. = shared.state().lost_sessions {
-        return Err(Error::SessionsLost(sessions));
+
+    let lost_sessions = shared.state.lock().lost_sessions;
+    if lost_sessions > 0 {
+        return Err(Error::SessionsLost(lost_sessions));
     }
+
+    // A missing message is only known to be lost if the queues are empty.
     if account.lost() > 0 && !options.is_mqtt() {
-        let ready = async {
-            Ok::<_, Error>(
-                topology::declare_queues(&mut connect(options).await?, options, true).await?,
-            )
-        };
-        match ready.await {
+        match count_ready_messages(options).await {
             Ok(0) => {}
             Ok(ready) => return Err(Error::Undelivered(format!("{ready} wait in the queues"))),
             Err(error) => return Err(Error::Undelivered(error.to_string())),
         }
     }
-    match account.violations.len() {
-        0 if is_confirmed => Ok(()),
-        0 => Err(shared.stalled(stall, |watch| watch.awaits_confirms)),
-        violations => Err(Error::Violations(violations)),
+
+    if !account.violations.is_empty() {
+        return Err(Error::Violations(account.violations.len()));
+    }
+    if wait_for_confirms == Wait::TimedOut {
+        return Err(shared.stall_error(stall, |client| client.awaits_confirms));
+    }
+    Ok(())
+}
+
+/// Waits until the clients are quiet, and checks their history. While a confirmed message is
+/// missing, the wait goes on until they have been quiet for `--stall` seconds.
+async fn wait_for_final_account(shared: &Shared) -> Account {
+    let began_at = Instant::now();
+    loop {
+        sleep(IN_FLIGHT).await;
+
+        let state = shared.state.lock();
+        let progress_times = state.clients.iter().map(|client| client.progressed_at);
+        let quiet_time = progress_times.fold(began_at, Instant::max).elapsed();
+        if quiet_time >= IN_FLIGHT {
+            let account = check(&state.history);
+            if account.lost() == 0 || quiet_time >= shared.options.stall() {
+                return account;
+            }
+        }
     }
 }
 
+/// Asks the broker how many messages are ready in all queues of the run.
+async fn count_ready_messages(options: &Options) -> Result<u64, Error> {
+    let mut control = connect_to_any_node(options).await?;
+    Ok(topology::declare_queues(&mut control, options, true).await?)
+}
+
+/// Deletes the run's queues, or with MQTT its sessions.
 async fn clean_up(options: &Options) -> Result<(), Error> {
     if options.is_mqtt() {
         return at_any_node(options, async |uri| {
@@ -318,18 +376,19 @@ async fn clean_up(options: &Options) -> Result<(), Error> {
         })
         .await;
     }
-    let mut control = connect(options).await?;
+
+    let mut control = connect_to_any_node(options).await?;
     topology::delete(&mut control, options).await?;
     Ok(control.close(GOODBYE).await?)
 }
 
-async fn connect(options: &Options) -> Result<Connection, Error> {
+async fn connect_to_any_node(options: &Options) -> Result<Connection, Error> {
     at_any_node(options, async |uri| open(uri, options.stall(), 0).await).await
 }
 
 /// Runs a shell command in a process group of its own, so that Ctrl-C does not interrupt it
 /// half-way.
-async fn shell(command: &str) -> Result<(), Error> {
+async fn run_shell_command(command: &str) -> Result<(), Error> {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).process_group(0);
     shell.stdin(Stdio::null()).stdout(Stdio::null());

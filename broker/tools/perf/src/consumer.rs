@@ -10,6 +10,7 @@ use crate::options::{Options, Protocol};
 use crate::template::{Template, stamp_of};
 use crate::{Error, amqp10, stomp, stream, topology::consume, unexpected, uri::Uri};
 
+/// A connection that consumes, acknowledges, and measures the latency of each delivery.
 pub(super) struct Consumer {
     connection: Connection,
     /// `None` with AMQP 0-9-1.
@@ -20,15 +21,17 @@ pub(super) struct Consumer {
     /// How many messages each acknowledgement covers.
     ack_every: u32,
     no_ack: bool,
-    /// The latest delivery's tag and timestamp, and the number of deliveries since the last
-    /// acknowledgement.
+    /// The tag of the latest delivery.
     tag: u64,
+    /// The publish timestamp of the latest delivery.
     stamp: u64,
+    /// The number of deliveries since the last acknowledgement.
     unacked: u32,
 }
 
 /// What a consumer sends after each delivery.
 enum Role {
+    /// Nothing but acknowledgements.
     Worker,
     /// The next `basic.get`.
     Getter(Method),
@@ -127,25 +130,26 @@ impl Consumer {
         } else {
             queues.len()
         };
-        queues[..pending_consumes]
-            .iter()
-            .for_each(|queue| connection.send(&consume(options, *queue)));
-        // In calls, each of the two consumers publishes to the other's queue.
-        let message = || {
-            Template::new(
-                options,
-                options.queue_name(1 - index),
-                connection.tuning.frame_max,
-            )
-        };
-        let role = match index {
-            0 if options.calls => Role::Service(message()),
-            _ if options.calls => Role::Caller(message()),
-            _ if options.get => Role::Getter(Method::BasicGet {
+        for queue in &queues[..pending_consumes] {
+            connection.send(&consume(options, *queue));
+        }
+
+        let role = if options.calls {
+            // Each of the two consumers publishes to the other's queue.
+            let other_queue = options.queue_name(1 - index);
+            let message = Template::new(options, other_queue, connection.tuning.frame_max);
+            if index == 0 {
+                Role::Service(message)
+            } else {
+                Role::Caller(message)
+            }
+        } else if options.get {
+            Role::Getter(Method::BasicGet {
                 queue: options.queue_name(0),
                 no_ack: false,
-            }),
-            _ => Role::Worker,
+            })
+        } else {
+            Role::Worker
         };
         let Options {
             ack_every, no_ack, ..
@@ -174,13 +178,15 @@ impl Consumer {
         let mut ready = Some(ready);
         match &self.role {
             Role::Caller(request) => {
-                _ = request.put(&mut self.connection.socket.output, now_ns(), 0)
+                request.put(&mut self.connection.socket.output, now_ns(), 0);
             }
             Role::Getter(get) => self.connection.send(get),
             Role::Service(_) | Role::Worker => {}
         }
         while !stop.is_terminated() {
-            ready.take_if(|_| self.pending_consumes == 0);
+            if self.pending_consumes == 0 {
+                drop(ready.take());
+            }
             connection::turn(&mut self.connection.socket, &mut stop).await?;
             self.read(&mut meter.lock())?;
         }
@@ -191,37 +197,36 @@ impl Consumer {
         }
     }
 
-    fn read(
-        &mut self,
-        MetricGroup {
-            totals,
-            deliver_latencies,
-            ..
-        }: &mut MetricGroup,
-    ) -> Result<(), Error> {
+    /// Counts the deliveries that the socket has read, and sends what the consumer's role and
+    /// `--ack-every` ask for.
+    fn read(&mut self, metrics: &mut MetricGroup) -> Result<(), Error> {
+        let totals = &mut metrics.totals;
+        let deliver_latencies = &mut metrics.deliver_latencies;
         let now = now_ns();
         while let Some((tag, redelivered)) =
             self.next_delivery(|stamp| deliver_latencies.record(stamp, now))?
         {
             totals.consumed.add(1, now);
-            totals.redelivered.add(redelivered.into(), now);
+            if redelivered {
+                totals.redelivered.add(1, now);
+            }
             self.tag = tag;
             self.unacked += 1;
             match &self.role {
                 Role::Service(reply) => {
-                    _ = reply.put(&mut self.connection.socket.output, self.stamp, tag)
+                    reply.put(&mut self.connection.socket.output, self.stamp, tag);
                 }
                 Role::Caller(request) => {
-                    _ = request.put(&mut self.connection.socket.output, now_ns(), tag)
+                    request.put(&mut self.connection.socket.output, now_ns(), tag);
                 }
                 Role::Getter(_) | Role::Worker => {}
             }
             if self.unacked >= self.ack_every {
                 self.acknowledge();
-                match (&mut self.receiver, &self.role) {
-                    (Some(receiver), _) => receiver.grant(&mut self.connection.socket),
-                    (_, Role::Getter(get)) => self.connection.send(get),
-                    _ => {}
+                if let Some(receiver) = &mut self.receiver {
+                    receiver.grant(&mut self.connection.socket);
+                } else if let Role::Getter(get) = &self.role {
+                    self.connection.send(get);
                 }
             }
         }
@@ -236,15 +241,19 @@ impl Consumer {
     ) -> Result<Option<(u64, bool)>, Error> {
         if let Some(receiver) = &mut self.receiver {
             return receiver.next_delivery(&mut self.connection.socket, |body| {
-                stamp_of(body).into_iter().for_each(&mut on_stamp)
+                if let Some(stamp) = stamp_of(body) {
+                    on_stamp(stamp);
+                }
             });
         }
         while let Some(event) = self.connection.next_event()? {
             match event {
                 Event::BodyStart(start) => {
-                    self.stamp = stamp_of(&start)
-                        .inspect(|stamp| on_stamp(*stamp))
-                        .unwrap_or(0)
+                    let stamp = stamp_of(&start);
+                    if let Some(stamp) = stamp {
+                        on_stamp(stamp);
+                    }
+                    self.stamp = stamp.unwrap_or(0);
                 }
                 Event::Message => {
                     return Ok(Some((
@@ -254,7 +263,7 @@ impl Consumer {
                 }
                 Event::Reply(reply) => match *reply {
                     Method::BasicConsumeOk { .. } => {
-                        self.pending_consumes = self.pending_consumes.saturating_sub(1)
+                        self.pending_consumes = self.pending_consumes.saturating_sub(1);
                     }
                     Method::BasicGetEmpty {} => {}
                     other => return Err(unexpected(other.name())),
@@ -265,10 +274,13 @@ impl Consumer {
         Ok(None)
     }
 
+    /// Acknowledges all deliveries since the last acknowledgement, unless `--no-ack` is set.
     fn acknowledge(&mut self) {
         let count = std::mem::take(&mut self.unacked);
+        if count == 0 || self.no_ack {
+            return;
+        }
         match &mut self.receiver {
-            _ if count == 0 || self.no_ack => {}
             Some(receiver) => receiver.acknowledge(&mut self.connection.socket, self.tag, count),
             None => self.connection.send(&Method::BasicAck {
                 delivery_tag: self.tag,

@@ -1,8 +1,10 @@
 //! Per-connection counters. The connection's task updates them once per batch, and the reporting
 //! task reads them.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::latency::Latencies;
 
@@ -15,16 +17,17 @@ pub(super) fn now_ns() -> u64 {
         })
 }
 
-/// Clones share their metrics.
+/// A handle to one connection's counters and latencies. Clones share them.
 #[derive(Clone, Default)]
 pub(super) struct Meter(Arc<Mutex<MetricGroup>>);
 
 impl Meter {
     pub(super) fn lock(&self) -> MutexGuard<'_, MetricGroup> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
+/// Everything that is measured on one connection.
 #[derive(Default)]
 pub(super) struct MetricGroup {
     pub(super) totals: Totals,
@@ -47,6 +50,7 @@ pub(super) struct Totals {
     pub(super) disconnects: u64,
 }
 
+/// A counter of messages, with the time at which it last rose.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Total {
     pub(super) count: u64,
@@ -64,19 +68,22 @@ impl Total {
 }
 
 impl Totals {
-    pub(super) fn of(meters: &[Meter]) -> Self {
+    /// Adds up the counters of all connections.
+    pub(super) fn sum(meters: &[Meter]) -> Self {
         let mut sum = Self::default();
-        for one in meters.iter().map(|meter| meter.lock().totals) {
-            sum.published
-                .add(one.published.count, one.published.last_ns);
-            sum.confirmed
-                .add(one.confirmed.count, one.confirmed.last_ns);
-            sum.nacked.add(one.nacked.count, one.nacked.last_ns);
-            sum.consumed.add(one.consumed.count, one.consumed.last_ns);
-            sum.redelivered
-                .add(one.redelivered.count, one.redelivered.last_ns);
-            sum.unconfirmed += one.unconfirmed;
-            sum.disconnects += one.disconnects;
+        for meter in meters {
+            let totals = meter.lock().totals;
+            for (counter, addend) in [
+                (&mut sum.published, totals.published),
+                (&mut sum.confirmed, totals.confirmed),
+                (&mut sum.nacked, totals.nacked),
+                (&mut sum.consumed, totals.consumed),
+                (&mut sum.redelivered, totals.redelivered),
+            ] {
+                counter.add(addend.count, addend.last_ns);
+            }
+            sum.unconfirmed += totals.unconfirmed;
+            sum.disconnects += totals.disconnects;
         }
         sum
     }

@@ -7,35 +7,39 @@ const CATCH_UP_NS: u64 = 1_000_000_000;
 #[derive(Debug)]
 pub(super) struct Pace {
     ns_per_message: f64,
-    start: u64,
-    sent: u64,
+    /// When the first message was due. It moves forward when a delay is too long to make up for.
+    start_ns: u64,
+    sent_count: u64,
 }
 
 impl Pace {
-    pub(super) fn new(rate: f64, start: u64) -> Self {
+    /// Creates a limiter for `rate` messages per second, of which the first is due at `start_ns`.
+    pub(super) fn new(rate: f64, start_ns: u64) -> Self {
         Self {
             ns_per_message: 1e9 / rate,
-            start,
-            sent: 0,
+            start_ns,
+            sent_count: 0,
         }
     }
 
-    /// How many messages are due.
-    pub(super) fn due(&mut self, now: u64) -> u64 {
-        let next = self.next();
-        if now.saturating_sub(next) > CATCH_UP_NS {
-            self.start += now - next - CATCH_UP_NS;
+    /// How many messages are due and not yet sent. Those overdue by more than a second are skipped.
+    pub(super) fn due_count(&mut self, now_ns: u64) -> u64 {
+        let delay_ns = now_ns.saturating_sub(self.next_due_ns());
+        if delay_ns > CATCH_UP_NS {
+            self.start_ns += delay_ns - CATCH_UP_NS;
         }
-        let passed = now.saturating_sub(self.start) as f64;
-        ((passed / self.ns_per_message) as u64 + 1).saturating_sub(self.sent)
+
+        let elapsed_ns = now_ns.saturating_sub(self.start_ns) as f64;
+        let due_since_start = (elapsed_ns / self.ns_per_message) as u64 + 1;
+        due_since_start.saturating_sub(self.sent_count)
     }
 
     /// When the next message is due.
-    pub(super) fn next(&self) -> u64 {
-        self.start + (self.sent as f64 * self.ns_per_message) as u64
+    pub(super) fn next_due_ns(&self) -> u64 {
+        self.start_ns + (self.sent_count as f64 * self.ns_per_message) as u64
     }
 
-    pub(super) fn sent(&mut self, count: u64) {
-        self.sent += count;
+    pub(super) fn on_sent(&mut self, count: u64) {
+        self.sent_count += count;
     }
 }

@@ -20,15 +20,17 @@ use crate::{
 /// delay to the latencies.
 const BATCH_LEN: usize = 64 * 1024;
 
+/// A connection that publishes as fast as its rate, its window and the server allow.
 pub(super) struct Publisher {
     connection: Connection,
     /// One pre-encoded publish per queue or routing key, used in turn; not empty.
     templates: Vec<Template>,
     sender: Sender,
     /// The sequence number of the first message.
-    first: u64,
-    /// The number of messages sent, and of all that are to be sent.
+    first_number: u64,
+    /// The number of messages sent so far.
     sent: u64,
+    /// This publisher's share of `--messages`; `u64::MAX` without that option.
     share: u64,
     /// The unconfirmed messages; `None` if confirms are off.
     window: Option<Window>,
@@ -37,7 +39,7 @@ pub(super) struct Publisher {
     meter: Meter,
 }
 
-/// What a protocol adds to the connection.
+/// The part of a publisher's state that depends on its protocol.
 pub(super) enum Sender {
     Amqp091,
     Amqp10(amqp10::sender::Sender),
@@ -78,7 +80,8 @@ impl Sender {
         }
     }
 
-    /// Gives the copy of a template the next number.
+    /// Writes the next delivery id, packet id or similar into a publish that was just copied from
+    /// its template.
     pub(super) fn number(&mut self, frames: &mut [u8]) {
         match self {
             Self::Amqp091 => {}
@@ -89,16 +92,15 @@ impl Sender {
         }
     }
 
-    /// Tells `confirm` of each confirm: its tag, whether it covers all earlier ones, and whether it
-    /// is positive.
+    /// Parses what the socket has read, and calls `confirm(tag, multiple, is_ack)` for each
+    /// confirm. With `multiple`, the confirm covers all earlier tags too.
     pub(super) fn read(
         &mut self,
         connection: &mut Connection,
         mut confirm: impl FnMut(u64, bool, bool) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (socket, confirm_one) = (&mut connection.socket, |tag, is_accepted| {
-            confirm(tag, false, is_accepted)
-        });
+        let socket = &mut connection.socket;
+        let confirm_one = |tag, is_accepted| confirm(tag, false, is_accepted);
         match self {
             Self::Amqp091 => {}
             Self::Amqp10(sender) => return sender.read(socket, confirm_one),
@@ -156,13 +158,11 @@ impl Publisher {
                     .await?;
             }
             let frame_max = connection.tuning.frame_max;
-            (
-                connection,
-                keys.into_iter()
-                    .map(|key| Template::new(options, key, frame_max))
-                    .collect(),
-                Sender::Amqp091,
-            )
+            let templates = keys
+                .into_iter()
+                .map(|key| Template::new(options, key, frame_max))
+                .collect();
+            (connection, templates, Sender::Amqp091)
         };
         let share = options
             .messages
@@ -171,12 +171,12 @@ impl Publisher {
         let rate = options
             .rate
             .map(|rate| rate / f64::from(options.publishers));
-        let first = u64::from(index) << PUBLISHER_BIT;
+        let first_number = u64::from(index) << PUBLISHER_BIT;
         Ok(Self {
             connection,
             templates,
             sender,
-            first,
+            first_number,
             sent: 0,
             share,
             window,
@@ -200,30 +200,36 @@ impl Publisher {
             if left == 0 && self.unconfirmed() == 0 && self.connection.socket.is_flushed() {
                 return self.sender.close(&mut self.connection).await;
             }
+
             let now = now_ns();
             let room = left.min(self.room());
-            let due = pace.as_mut().map_or(room, |pace| room.min(pace.due(now)));
+            let due = match &mut pace {
+                Some(pace) => room.min(pace.due_count(now)),
+                None => room,
+            };
             let batch = if due > 0 && self.connection.socket.is_flushed() {
                 self.write(due, now)
             } else {
                 0
             };
-            pace.iter_mut().for_each(|pace| pace.sent(batch));
-            let wait_ns = pace
-                .as_ref()
-                .filter(|_| due == 0 && room > 0)
-                .map(|pace| pace.next().saturating_sub(now));
-            let turn = connection::turn(&mut self.connection.socket, &mut stop);
-            match (wait_ns, &self.sender) {
-                // The timeout is not an error: the next message is due.
-                (Some(wait_ns), _) => timeout(Duration::from_nanos(wait_ns), turn)
-                    .await
-                    .unwrap_or(Ok(()))?,
-                (None, Sender::Mqtt(sender)) if room == 0 => tokio::select! {
-                    turned = turn => turned?,
+            if let Some(pace) = &mut pace {
+                pace.on_sent(batch);
+            }
+
+            // Wait for the socket, and for whatever else holds the next message back.
+            let socket_progress = connection::turn(&mut self.connection.socket, &mut stop);
+            match (&pace, &self.sender) {
+                (Some(pace), _) if due == 0 && room > 0 => {
+                    let until_due = Duration::from_nanos(pace.next_due_ns().saturating_sub(now));
+                    if let Ok(result) = timeout(until_due, socket_progress).await {
+                        result?;
+                    }
+                }
+                (_, Sender::Mqtt(sender)) if room == 0 => tokio::select! {
+                    result = socket_progress => result?,
                     () = sender.arrival() => {}
                 },
-                (None, _) => turn.await?,
+                _ => socket_progress.await?,
             }
             self.read()?;
             if due > batch {
@@ -248,26 +254,27 @@ impl Publisher {
     /// Appends a batch of at most `due` messages, and returns their number.
     fn write(&mut self, due: u64, now: u64) -> u64 {
         let out = &mut self.connection.socket.output;
+
+        // The stream protocol has a whole batch in one frame, whose head is filled in afterwards.
+        let is_stream = matches!(self.sender, Sender::Stream(_));
+        let batch_start = out.len();
+        if is_stream {
+            out.resize(batch_start + stream::HEAD_LEN, 0);
+        }
         let mut batch = 0;
-        let frame_at = matches!(self.sender, Sender::Stream(_)).then(|| out.len());
-        frame_at
-            .into_iter()
-            .for_each(|at| out.resize(at + stream::HEAD_LEN, 0));
         while batch < due && out.len() < BATCH_LEN {
-            let frames = self.templates[self.sent as usize % self.templates.len()].put(
-                out,
-                now,
-                self.first + self.sent,
-            );
+            let template = &self.templates[self.sent as usize % self.templates.len()];
+            let frames = template.put(out, now, self.first_number + self.sent);
             self.sender.number(frames);
             self.sent += 1;
             batch += 1;
         }
-        frame_at
-            .into_iter()
-            .for_each(|at| stream::Client::enclose(&mut out[at..], batch));
+        if is_stream {
+            stream::Client::enclose(&mut out[batch_start..], batch);
+        }
+
         if let Some(window) = &mut self.window {
-            window.sent(batch as usize, now);
+            window.on_sent(batch as usize, now);
         }
         let totals = &mut self.meter.lock().totals;
         totals.published.add(batch, now);
@@ -275,6 +282,7 @@ impl Publisher {
         batch
     }
 
+    /// Counts the confirms that the socket has read, and records their latencies.
     fn read(&mut self) -> Result<(), Error> {
         if self.connection.socket.unparsed().is_empty() {
             return Ok(());
@@ -291,16 +299,14 @@ impl Publisher {
                     .window
                     .as_mut()
                     .ok_or_else(|| unexpected("a confirm"))?;
-                let count =
-                    window.settle(tag, multiple, |stamp| confirm_latencies.record(stamp, now));
-                let count = count
+                let count = window
+                    .settle(tag, multiple, |stamp| confirm_latencies.record(stamp, now))
                     .map_err(|_| unexpected("a confirm for a message that was never published"))?;
                 if is_ack {
-                    &mut totals.confirmed
+                    totals.confirmed.add(count, now);
                 } else {
-                    &mut totals.nacked
+                    totals.nacked.add(count, now);
                 }
-                .add(count, now);
                 totals.unconfirmed = window.unconfirmed();
                 Ok(())
             })

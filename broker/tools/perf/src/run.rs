@@ -128,7 +128,7 @@ impl<'a> Benchmark<'a> {
         .await?;
         let stopped_ns = now_ns();
         while self.missing() > 0
-            && now_ns() < Totals::of(&self.meters).consumed.last_ns.max(stopped_ns) + LOST_AFTER_NS
+            && now_ns() < Totals::sum(&self.meters).consumed.last_ns.max(stopped_ns) + LOST_AFTER_NS
         {
             self.watch(POLL_INTERVAL, None, None).await?;
         }
@@ -151,7 +151,7 @@ impl<'a> Benchmark<'a> {
             consumed,
             redelivered,
             ..
-        } = Totals::of(&self.meters);
+        } = Totals::sum(&self.meters);
         let due = if self.options.is_mqtt() {
             (published.count - nacked.count) * self.options.copies()
         } else {
@@ -177,7 +177,7 @@ impl<'a> Benchmark<'a> {
     fn reading(&self) -> Reading {
         Reading {
             ns: now_ns(),
-            totals: Totals::of(&self.meters),
+            totals: Totals::sum(&self.meters),
             cpu: Cpu::now(&self.options.watch),
         }
     }
@@ -262,7 +262,7 @@ impl<'a> Benchmark<'a> {
         let began = Instant::now();
         let due = options.messages.unwrap_or(0) * options.copies() + self.waiting;
         loop {
-            let totals = Totals::of(&self.meters);
+            let totals = Totals::sum(&self.meters);
             let is_consumed = consumers == 0 || options.is_mqtt() || totals.consumed.count >= due;
             let is_over = |seconds| began.elapsed().as_secs() >= u64::from(seconds);
             if (is_consumed && self.tasks.len() <= consumers)
@@ -292,7 +292,7 @@ impl<'a> Benchmark<'a> {
     /// Called once a second: prints a progress line and fails if the run has stalled. `waiting`
     /// describes what the run is waiting for; `None` disables stall detection.
     fn tick(&mut self, waiting: Option<&str>) -> Result<(), Error> {
-        let totals = Totals::of(&self.meters);
+        let totals = Totals::sum(&self.meters);
         if totals != self.progress.totals || waiting.is_none() {
             self.progress.moved_ns = now_ns();
         }
@@ -312,7 +312,7 @@ impl<'a> Benchmark<'a> {
             confirmed,
             consumed,
             ..
-        } = Totals::of(&self.meters);
+        } = Totals::sum(&self.meters);
         let [published, confirmed, consumed] =
             [published, confirmed, consumed].map(|total| total.count);
         let waiting =
@@ -366,10 +366,10 @@ impl<'a> Benchmark<'a> {
             confirmed: span.rate(|totals| totals.confirmed),
             consumed,
             nacked: span.rate(|totals| totals.nacked).count,
-            unconfirmed: Totals::of(&self.meters).unconfirmed as u64,
+            unconfirmed: Totals::sum(&self.meters).unconfirmed as u64,
             redelivered: span.rate(|totals| totals.redelivered).count,
             lost: self.missing(),
-            disconnects: Totals::of(&self.meters).disconnects,
+            disconnects: Totals::sum(&self.meters).disconnects,
             confirm_latency,
             deliver_latency,
             cpu_s: own,

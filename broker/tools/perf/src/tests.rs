@@ -153,8 +153,8 @@ fn window_counts_singles_and_multiples() {
     };
     assert_eq!(window.room(), 5);
     assert_eq!(settle(&mut window, 1, false), Err(UnknownTag));
-    window.sent(2, 10);
-    window.sent(3, 20);
+    window.on_sent(2, 10);
+    window.on_sent(3, 20);
     assert_eq!((window.room(), window.unconfirmed()), (0, 5));
     assert_eq!(settle(&mut window, 4, false), Ok(1));
     assert_eq!(settle(&mut window, 4, false), Ok(0));
@@ -172,10 +172,10 @@ fn window_counts_singles_and_multiples() {
 #[test]
 fn window_stops_at_a_message_that_is_never_confirmed() {
     let mut window_of_two = Window::new(2);
-    window_of_two.sent(1, 1);
+    window_of_two.on_sent(1, 1);
     let mut tag = 1;
     while window_of_two.room() > 0 {
-        window_of_two.sent(1, 1);
+        window_of_two.on_sent(1, 1);
         tag += 1;
         assert_eq!(window_of_two.settle(tag, false, |_| ()), Ok(1));
         assert!(tag < 10_000);
@@ -194,7 +194,7 @@ proptest! {
         for (kind, number) in steps {
             if kind == 0 {
                 let count = (number as usize % 5).min(window.room());
-                window.sent(count, 7);
+                window.on_sent(count, 7);
                 open.extend(sent + 1..=sent + count as u64);
                 sent += count as u64;
             } else {
@@ -220,12 +220,12 @@ proptest! {
         let mut sent = 0;
         for step in steps {
             now += step;
-            let due = pace.due(now);
-            pace.sent(due);
+            let due = pace.due_count(now);
+            pace.on_sent(due);
             sent += due;
             prop_assert!((sent as f64 - (now as f64 * rate / 1e9 + 1.0)).abs() <= 1.0);
-            prop_assert!(pace.next() + 1 >= now);
-            prop_assert_eq!(pace.due(now), 0);
+            prop_assert!(pace.next_due_ns() + 1 >= now);
+            prop_assert_eq!(pace.due_count(now), 0);
         }
     }
 }
@@ -233,7 +233,7 @@ proptest! {
 #[test]
 fn pace_does_not_make_up_for_a_long_pause() {
     let mut pace = Pace::new(1000.0, 0);
-    let due = pace.due(3600 * 1_000_000_000);
+    let due = pace.due_count(3600 * 1_000_000_000);
     assert!((1000..=1002).contains(&due), "{due}");
 }
 
@@ -246,9 +246,9 @@ fn templates_are_publishes() {
             .put(&mut bytes, 77, 3)
             .len();
         assert_eq!(bytes.split_to(bytes.len() - len), "before");
-        let frames = Vec::from_iter(std::iter::from_fn(|| {
-            frame::decode(&mut bytes, FRAME_MIN_SIZE).expect("well formed")
-        }));
+        let frames: Vec<_> =
+            std::iter::from_fn(|| frame::decode(&mut bytes, FRAME_MIN_SIZE).expect("well formed"))
+                .collect();
         assert!(bytes.is_empty());
         assert_eq!(
             Method::decode(&frames[0].payload),

@@ -59,7 +59,9 @@ pub(super) async fn declare(control: &mut Connection, options: &Options) -> Resu
     };
     for first in (0..count).step_by(BINDINGS_AT_ONCE) {
         let batch: Vec<Method> = (first..count).take(BINDINGS_AT_ONCE).map(binding).collect();
-        batch.iter().for_each(|binding| control.send(binding));
+        for binding in &batch {
+            control.send(binding);
+        }
         for binding in &batch {
             control.reply_to(binding).await?;
         }

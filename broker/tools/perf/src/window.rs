@@ -10,9 +10,9 @@ const SETTLED: u64 = 0;
 /// on a channel.
 #[derive(Debug)]
 pub(super) struct Window {
-    max: usize,
+    unconfirmed_max: usize,
     /// The tag of `stamps[0]`.
-    first: u64,
+    first_tag: u64,
     stamps: VecDeque<u64>,
     /// The number of sent messages that the server has not confirmed yet.
     unconfirmed: usize,
@@ -25,8 +25,8 @@ pub(super) struct UnknownTag;
 impl Window {
     pub(super) fn new(max: u32) -> Self {
         Self {
-            max: max as usize,
-            first: 1,
+            unconfirmed_max: max as usize,
+            first_tag: 1,
             stamps: VecDeque::new(),
             unconfirmed: 0,
         }
@@ -35,8 +35,12 @@ impl Window {
     /// How many messages may be sent now. A message that is never confirmed eventually blocks the
     /// publisher, even if all later ones are confirmed.
     pub(super) fn room(&self) -> usize {
-        let bound = self.max.saturating_mul(16).saturating_add(1024);
-        (self.max - self.unconfirmed.min(self.max)).min(bound.saturating_sub(self.stamps.len()))
+        let room_for_unconfirmed = self.unconfirmed_max.saturating_sub(self.unconfirmed);
+
+        // Confirmed messages keep their slots while an earlier one is unconfirmed.
+        let slots_max = self.unconfirmed_max.saturating_mul(16).saturating_add(1024);
+        let free_slots = slots_max.saturating_sub(self.stamps.len());
+        room_for_unconfirmed.min(free_slots)
     }
 
     pub(super) fn unconfirmed(&self) -> usize {
@@ -44,40 +48,46 @@ impl Window {
     }
 
     /// Records `count` messages sent at the time `stamp`.
-    pub(super) fn sent(&mut self, count: usize, stamp: u64) {
+    pub(super) fn on_sent(&mut self, count: usize, stamp: u64) {
+        // A timestamp of 0 would pass for `SETTLED`.
         self.stamps.extend(std::iter::repeat_n(stamp.max(1), count));
         self.unconfirmed += count;
     }
 
-    /// Handles an ack or nack. Calls `each` with the timestamp of every message it newly covers,
-    /// and returns their count.
+    /// Handles an ack or nack. Calls `on_settled` with the timestamp of every message that it newly
+    /// covers, and returns their count.
     pub(super) fn settle(
         &mut self,
         tag: u64,
         multiple: bool,
-        mut each: impl FnMut(u64),
+        mut on_settled: impl FnMut(u64),
     ) -> Result<u64, UnknownTag> {
-        let end = self.first + self.stamps.len() as u64;
+        let last_tag = self.first_tag + self.stamps.len() as u64 - 1;
         // Tag 0 with `multiple` covers all messages.
-        let tag = if tag == 0 && multiple { end - 1 } else { tag };
-        if tag == 0 || tag >= end {
+        let tag = if tag == 0 && multiple { last_tag } else { tag };
+        if tag == 0 || tag > last_tag {
             return Err(UnknownTag);
         }
-        let before = self.unconfirmed;
-        let index_of = |tag: u64| tag.saturating_sub(self.first) as usize;
-        let covered = index_of(if multiple { 0 } else { tag })..index_of(tag + 1);
-        for stamp in self
-            .stamps
-            .range_mut(covered)
-            .filter(|stamp| **stamp != SETTLED)
-        {
-            each(std::mem::replace(stamp, SETTLED));
-            self.unconfirmed -= 1;
+
+        // For a tag that has left the window already, this range is empty.
+        let index_of = |tag: u64| tag.saturating_sub(self.first_tag) as usize;
+        let start = if multiple { 0 } else { index_of(tag) };
+        let end = index_of(tag + 1);
+
+        let mut settled_count = 0;
+        for stamp in self.stamps.range_mut(start..end) {
+            if *stamp != SETTLED {
+                on_settled(*stamp);
+                *stamp = SETTLED;
+                self.unconfirmed -= 1;
+                settled_count += 1;
+            }
         }
+
         while self.stamps.front() == Some(&SETTLED) {
             self.stamps.pop_front();
-            self.first += 1;
+            self.first_tag += 1;
         }
-        Ok((before - self.unconfirmed) as u64)
+        Ok(settled_count)
     }
 }

@@ -109,45 +109,55 @@ impl fmt::Display for Account {
         let twice = self.count(|violation| matches!(violation, Violation::Duplicate(_)));
         let late = self.count(|violation| matches!(violation, Violation::Order { .. }));
         let unknown = self.count(|violation| matches!(violation, Violation::Unknown(_)));
-        let besides = format!(
+        let delivery_note = format!(
             "  ({} without a confirm; {} redeliveries with the flag)",
             grouped(self.unconfirmed_delivered as u64),
             grouped(self.redelivered as u64)
         );
-        let rows = [
+        let mut rows = vec![
             ("confirmed", self.confirmed, ""),
-            ("delivered", self.delivered, &besides),
+            ("delivered", self.delivered, &delivery_note),
             ("lost", self.lost(), ""),
             ("delivered twice without the flag", twice, ""),
             ("out of order", late, ""),
         ];
-        let rare = (unknown > 0).then_some(("damaged or never published", unknown, ""));
-        for (name, count, note) in rows.into_iter().chain(rare) {
+        if unknown > 0 {
+            rows.push(("damaged or never published", unknown, ""));
+        }
+
+        for (name, count, note) in rows {
             writeln!(out, "{name:<32} {:>10}{note}", grouped(count as u64))?;
         }
-        let mut first = self.violations.iter().take(VIOLATIONS_SHOWN);
-        first.try_for_each(|violation| writeln!(out, "  {violation}"))
+        for violation in self.violations.iter().take(VIOLATIONS_SHOWN) {
+            writeln!(out, "  {violation}")?;
+        }
+        Ok(())
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ((publisher, number), what) = match self {
+        let ((publisher, number), problem) = match self {
             Self::Lost(key) => (key, "was confirmed and never delivered".to_owned()),
             Self::Duplicate(key) => (key, "was delivered twice without the flag".to_owned()),
-            Self::Order { late, after, .. } => {
-                (late, format!("was delivered after its message {}", after.1))
-            }
+            Self::Order {
+                late,
+                after: (_, later_number),
+                ..
+            } => (
+                late,
+                format!("was delivered after its message {later_number}"),
+            ),
             Self::Unknown(_) => {
                 return write!(out, "a delivery is damaged, or nobody published it");
             }
         };
-        write!(out, "message {number} of publisher {publisher} {what}")
+        write!(out, "message {number} of publisher {publisher} {problem}")
     }
 }
 
 /// What the checker knows of one publish attempt.
-struct Fate {
+struct AttemptState {
     sending: Sending,
     /// Whether there was no other attempt for the same message.
     is_only_attempt: bool,
@@ -157,106 +167,176 @@ struct Fate {
     is_delivered_unflagged: bool,
 }
 
-/// Checks every rule.
+/// The state of each publish attempt, by publisher and by the attempt's index.
+type Attempts = BTreeMap<u32, Vec<AttemptState>>;
+
+/// A sequence of publish attempts that must be delivered in the order in which they were sent.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Sequence {
+    publisher: u32,
+    /// `None` stands for the messages that were sent only once, on whichever channel.
+    channel: Option<u32>,
+    message_group: u64,
+}
+
+/// Finds deliveries that are out of order, by keeping the highest attempt of each [`Sequence`].
+struct OrderTracker {
+    /// The number of message groups, which is 1 in a run without them.
+    group_count: u64,
+    highest_attempts: BTreeMap<Sequence, u64>,
+}
+
+impl OrderTracker {
+    fn new(history: &History) -> Self {
+        Self {
+            group_count: history.message_groups.max(1),
+            highest_attempts: BTreeMap::new(),
+        }
+    }
+
+    /// Records a delivery in the sequence of `channel`. If a later attempt of that sequence was
+    /// delivered before, returns the key of that attempt.
+    fn record(&mut self, key: Key, channel: Option<u32>) -> Option<Key> {
+        let (publisher, attempt) = key;
+        let sequence = Sequence {
+            publisher,
+            channel,
+            message_group: attempt % self.group_count,
+        };
+        let highest = self.highest_attempts.entry(sequence).or_insert(attempt);
+        if *highest > attempt {
+            return Some((publisher, *highest));
+        }
+        *highest = attempt;
+        None
+    }
+}
+
+/// Checks a finished run's history for lost, duplicated, reordered and unknown messages, and counts
+/// its confirms and deliveries.
 pub fn check(history: &History) -> Account {
     let mut account = Account::default();
-    let publishers = history.sendings.iter();
-    let mut fates: BTreeMap<u32, Vec<Fate>> = publishers
-        .map(|(id, sendings)| (*id, fates_of(sendings)))
+    let mut attempts: Attempts = history
+        .sendings
+        .iter()
+        .map(|(publisher, sendings)| (*publisher, undelivered_attempts(sendings)))
         .collect();
-    for (consumer, receipts) in history.receipts.iter().enumerate() {
-        // The last attempt seen per (publisher, channel, message group). Channel `None` tracks the
-        // messages that were sent only once.
-        let mut last: BTreeMap<(u32, Option<u32>, u64), u64> = BTreeMap::new();
-        for &Receipt { key, redelivered } in receipts {
-            let (publisher, number) = key;
-            let of_publisher = fates.get_mut(&publisher).zip(usize::try_from(number).ok());
-            let Some(fate) = of_publisher.and_then(|(fates, index)| fates.get_mut(index)) else {
-                account.violations.push(Violation::Unknown(key));
-                continue;
-            };
-            let had_it = fate.consumer.replace(consumer) == Some(consumer);
-            if redelivered {
-                account.redelivered += 1;
-                continue;
-            }
-            // A history does not say which of two consumers got a message first, so one of them may
-            // lack the flag.
-            if std::mem::replace(&mut fate.is_delivered_unflagged, true) || had_it {
-                account.violations.push(Violation::Duplicate(key));
-                continue;
-            }
-            let across = fate.is_only_attempt.then_some(None);
-            for lane in [Some(fate.sending.channel)].into_iter().chain(across) {
-                let seen = last
-                    .entry((publisher, lane, number % history.message_groups.max(1)))
-                    .or_insert(number);
-                if *seen > number {
-                    let late = key;
-                    let after = (publisher, *seen);
-                    account.violations.push(Violation::Order {
-                        consumer,
-                        late,
-                        after,
-                    });
-                    break;
-                }
-                *seen = number;
-            }
-        }
+
+    for consumer in 0..history.receipts.len() {
+        check_consumer(history, consumer, &mut attempts, &mut account);
     }
-    let mut last = BTreeMap::new();
-    for &(consumer, late @ (publisher, number)) in &history.arrivals {
-        let Some(sending) = history
-            .sendings
-            .get(&publisher)
-            .and_then(|all| all.get(number as usize))
-        else {
-            continue;
-        };
-        let seen = last
-            .entry((
-                publisher,
-                sending.channel,
-                number % history.message_groups.max(1),
-            ))
-            .or_insert(number);
-        if *seen > number {
-            account.violations.push(Violation::Order {
-                consumer,
-                late,
-                after: (publisher, *seen),
-            });
-        }
-        *seen = number.max(*seen);
-    }
-    for (publisher, fates) in fates {
-        for (number, fate) in (0..).zip(fates) {
-            account.confirmed += usize::from(fate.sending.confirmed);
-            account.delivered += usize::from(fate.consumer.is_some());
-            match (fate.sending.confirmed, fate.consumer.is_some()) {
-                (true, false) => account
-                    .violations
-                    .push(Violation::Lost((publisher, number))),
-                (false, true) => account.unconfirmed_delivered += 1,
-                _ => {}
-            }
-        }
-    }
+    check_message_group_order(history, &mut account);
+    count_attempts(&attempts, &mut account);
     account
 }
 
-/// The fates of one publisher's attempts before any delivery.
-fn fates_of(sendings: &[Sending]) -> Vec<Fate> {
-    let mut attempts: BTreeMap<u64, u32> = BTreeMap::new();
-    for sending in sendings {
-        *attempts.entry(sending.message).or_default() += 1;
+/// Checks one consumer's deliveries for unknown messages, duplicates and order, and marks their
+/// attempts as delivered.
+fn check_consumer(
+    history: &History,
+    consumer: usize,
+    attempts: &mut Attempts,
+    account: &mut Account,
+) {
+    let mut order = OrderTracker::new(history);
+    for &Receipt { key, redelivered } in &history.receipts[consumer] {
+        let Some(attempt) = find_attempt(attempts, key) else {
+            account.violations.push(Violation::Unknown(key));
+            continue;
+        };
+        let had_it_before = attempt.consumer == Some(consumer);
+        attempt.consumer = Some(consumer);
+        if redelivered {
+            account.redelivered += 1;
+            continue;
+        }
+
+        // A history does not say which of two consumers got a message first, so one of them may
+        // lack the flag.
+        let is_duplicate = attempt.is_delivered_unflagged || had_it_before;
+        attempt.is_delivered_unflagged = true;
+        if is_duplicate {
+            account.violations.push(Violation::Duplicate(key));
+            continue;
+        }
+
+        let mut overtaken_by = order.record(key, Some(attempt.sending.channel));
+        if overtaken_by.is_none() && attempt.is_only_attempt {
+            overtaken_by = order.record(key, None);
+        }
+        if let Some(after) = overtaken_by {
+            account.violations.push(Violation::Order {
+                consumer,
+                late: key,
+                after,
+            });
+        }
     }
-    let fate = |sending: &Sending| Fate {
-        sending: *sending,
-        is_only_attempt: attempts[&sending.message] == 1,
-        consumer: None,
-        is_delivered_unflagged: false,
-    };
-    sendings.iter().map(fate).collect()
+}
+
+fn find_attempt(attempts: &mut Attempts, key: Key) -> Option<&mut AttemptState> {
+    let (publisher, index) = key;
+    let index = usize::try_from(index).ok()?;
+    attempts.get_mut(&publisher)?.get_mut(index)
+}
+
+/// Checks that within a message group no delivery to any consumer goes back in its channel's order,
+/// not even a redelivery.
+fn check_message_group_order(history: &History, account: &mut Account) {
+    let mut order = OrderTracker::new(history);
+    for &(consumer, key) in &history.arrivals {
+        let (publisher, index) = key;
+        let sendings = history.sendings.get(&publisher);
+        let Some(sending) = sendings.and_then(|sendings| sendings.get(index as usize)) else {
+            continue;
+        };
+        if let Some(after) = order.record(key, Some(sending.channel)) {
+            account.violations.push(Violation::Order {
+                consumer,
+                late: key,
+                after,
+            });
+        }
+    }
+}
+
+/// Counts the confirmed and the delivered attempts, and reports each confirmed one that no consumer
+/// got as lost.
+fn count_attempts(attempts: &Attempts, account: &mut Account) {
+    for (&publisher, publisher_attempts) in attempts {
+        for (index, attempt) in (0..).zip(publisher_attempts) {
+            let is_confirmed = attempt.sending.confirmed;
+            let is_delivered = attempt.consumer.is_some();
+            if is_confirmed {
+                account.confirmed += 1;
+            }
+            if is_delivered {
+                account.delivered += 1;
+            }
+            if is_confirmed && !is_delivered {
+                account.violations.push(Violation::Lost((publisher, index)));
+            }
+            if is_delivered && !is_confirmed {
+                account.unconfirmed_delivered += 1;
+            }
+        }
+    }
+}
+
+/// The states of one publisher's attempts before any delivery.
+fn undelivered_attempts(sendings: &[Sending]) -> Vec<AttemptState> {
+    let mut attempts_per_message: BTreeMap<u64, u32> = BTreeMap::new();
+    for sending in sendings {
+        *attempts_per_message.entry(sending.message).or_default() += 1;
+    }
+
+    sendings
+        .iter()
+        .map(|sending| AttemptState {
+            sending: *sending,
+            is_only_attempt: attempts_per_message[&sending.message] == 1,
+            consumer: None,
+            is_delivered_unflagged: false,
+        })
+        .collect()
 }

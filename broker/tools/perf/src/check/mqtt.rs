@@ -8,11 +8,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use warren_client::Connection;
+use warren_client::{Connection, Socket};
 use warren_mqtt::codec::{Qos, kind};
 
-use super::client::{Client, receipt};
-use super::{SILENCE_MAX, Shared, State, history::Sending};
+use super::client::{Client, ClientStatus, receipt};
+use super::{SILENCE_MAX, Shared, history::Sending};
 use crate::mqtt::{self, Answer, id_of, put_ack, set_id};
 use crate::{Error, Options, meter::now_ns, pace::Pace, template::filler, unexpected, uri::Uri};
 
@@ -22,18 +22,18 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The DUP flag in the first byte of a PUBLISH.
 const DUP: u8 = 8;
 
-/// What a client keeps from one connection to the next.
+/// The client's side of a persistent MQTT session, which it keeps from one connection to the next.
 pub(super) struct Session {
     client: mqtt::Client,
-    /// The number of distinct messages so far.
-    messages: u64,
-    /// The unfinished messages by their numbers: the latest attempt of each. A confirmed one awaits
-    /// its PUBCOMP.
+    /// The number of distinct messages so far. They are numbered from 0.
+    message_count: u64,
+    /// For each message whose exchange of packets is not complete: its number, and the index of its
+    /// latest attempt in the history. If that attempt is confirmed, only its PUBCOMP is missing.
     unfinished: BTreeMap<u64, usize>,
 }
 
 /// Replaces the sessions of all clients with new ones, in which the consumers are subscribed.
-pub(super) async fn declare(options: &Options) -> Result<(), Error> {
+pub(super) async fn create_sessions(options: &Options) -> Result<(), Error> {
     mqtt::delete_sessions(options, &options.uri[0]).await?;
     for index in 0..options.publishers + options.consumers {
         let mut client = mqtt::Client::new(options, index);
@@ -55,125 +55,152 @@ impl Session {
         client.call_timeout = CONNECT_TIMEOUT;
         Self {
             client,
-            messages: 0,
+            message_count: 0,
             unfinished: BTreeMap::new(),
         }
     }
 
+    /// Connects to `uri` and resumes the session. Counts it as lost if the broker no longer has it.
     pub(super) async fn resume(&mut self, shared: &Shared, uri: &Uri) -> Result<Connection, Error> {
         let mut connection = self.client.open(uri).await?;
-        // It announces no keep alive, because a broker may apply that to the wait for CONNACK.
+        // CONNECT announces no keep alive, because a broker may apply that to the wait for CONNACK.
         connection
             .socket
             .start_heartbeats(&mqtt::PINGREQ, SILENCE_MAX / 4, Some(SILENCE_MAX));
-        shared.state().lost_sessions += u32::from(!self.client.is_present);
+        if !self.client.is_present {
+            shared.state.lock().lost_sessions += 1;
+        }
         Ok(connection)
     }
 
+    /// Repeats the unfinished messages on the publisher's connection, and then publishes new ones
+    /// at `pace`. Records each attempt and confirm in the history.
     pub(super) async fn publish(
         &mut self,
-        on: &mut Client<'_>,
+        publisher: &mut Client<'_>,
         pace: &mut Pace,
     ) -> Result<(), Error> {
-        let options = &on.shared.options;
-        let index = on.index;
-        let template = mqtt::template(options, on.queue);
-        let is_once = options.qos() == Qos::ExactlyOnce;
-        let window = options.confirm.min(self.client.server_receive_max.into()) as usize;
+        let shared = publisher.shared;
+        let options = &shared.options;
+        let index = publisher.index;
+        let template = mqtt::template(options, publisher.queue);
+        let is_exactly_once = options.qos() == Qos::ExactlyOnce;
+        let unfinished_max = options.confirm.min(self.client.server_receive_max.into()) as usize;
+
         // The messages from this number on have not been sent on this connection.
-        let mut next = 0;
-        while on.turn().await? {
-            let State {
-                history,
-                watches,
-                is_ending,
-                ..
-            } = &mut *on.shared.state();
-            let socket = &mut on.connection.socket;
-            let sendings = history.sendings.entry(index).or_default();
-            let watch = &mut watches[index as usize];
-            while let Some(answer) = self.client.next(socket, |_, _| {})? {
-                let Answer::Ack(ack, id, is_success) = answer else {
-                    return Err(unexpected("a packet"));
-                };
-                let found = self
-                    .unfinished
-                    .iter()
-                    .find(|(message, _)| id_of(**message) == id);
-                let (&message, &attempt) = found.ok_or_else(|| unexpected("an acknowledgement"))?;
-                // PUBCOMP reports an unknown packet id if the first PUBREL has arrived too.
-                if is_success && ack != kind::PUBCOMP {
-                    sendings[attempt].confirmed = true;
-                    watch.on_progress();
-                }
-                if is_success && ack == kind::PUBREC {
-                    put_ack(socket, kind::PUBREL, id);
-                } else {
-                    self.unfinished.remove(&message);
-                }
-            }
+        let mut first_unsent = 0;
+        while !publisher.should_return_home() {
+            publisher.poll_socket().await?;
+            let state = &mut *shared.state.lock();
+            let socket = &mut publisher.connection.socket;
+            let sendings = state.history.sendings.entry(index).or_default();
+            let status = &mut state.clients[index as usize];
+            self.read_acknowledgements(socket, sendings, status)?;
+
             loop {
-                let again = self
-                    .unfinished
-                    .range(next..)
-                    .next()
-                    .map(|(message, attempt)| (*message, *attempt));
-                let message = match again {
-                    Some((message, _)) => message,
-                    None if *is_ending
-                        || self.unfinished.len() >= window
-                        || pace.due(now_ns()) == 0 =>
-                    {
-                        break;
+                let (message, previous_attempt) = match self.unfinished.range(first_unsent..).next()
+                {
+                    Some((&message, &attempt)) => (message, Some(attempt)),
+                    None => {
+                        let is_window_full = self.unfinished.len() >= unfinished_max;
+                        if state.is_ending || is_window_full || pace.due_count(now_ns()) == 0 {
+                            break;
+                        }
+                        pace.on_sent(1);
+                        (self.message_count, None)
                     }
-                    None => self.messages,
                 };
-                next = message + 1;
-                self.messages = self.messages.max(message + 1);
-                pace.sent(again.is_none().into());
-                let attempt = again
-                    .filter(|_| is_once)
-                    .map_or(sendings.len(), |(_, attempt)| attempt);
-                if attempt == sendings.len() {
-                    sendings.push(Sending {
-                        message,
-                        channel: on.channel,
-                        confirmed: false,
-                    });
-                    self.unfinished.insert(message, attempt);
-                }
+                first_unsent = message + 1;
+                self.message_count = self.message_count.max(message + 1);
+
+                // With QoS 2 the broker must drop a repeated PUBLISH, so that is no new attempt.
+                let attempt = match previous_attempt {
+                    Some(attempt) if is_exactly_once => attempt,
+                    _ => {
+                        let attempt = sendings.len();
+                        sendings.push(Sending {
+                            message,
+                            channel: publisher.channel,
+                            confirmed: false,
+                        });
+                        self.unfinished.insert(message, attempt);
+                        attempt
+                    }
+                };
+
                 if sendings[attempt].confirmed {
                     put_ack(socket, kind::PUBREL, id_of(message));
-                } else {
-                    let packet = template.put(&mut socket.output, index.into(), attempt as u64);
-                    set_id(packet, message);
-                    packet[0] |= if again.is_some() { DUP } else { 0 };
+                    continue;
+                }
+                let packet = template.put(&mut socket.output, index.into(), attempt as u64);
+                set_id(packet, message);
+                if previous_attempt.is_some() {
+                    packet[0] |= DUP;
                 }
             }
-            watch.awaits_confirms = !self.unfinished.is_empty();
+            status.awaits_confirms = !self.unfinished.is_empty();
         }
         Ok(())
     }
 
-    pub(super) async fn consume(&mut self, on: &mut Client<'_>) -> Result<(), Error> {
-        let filler = filler(on.shared.options.size);
-        loop {
-            {
-                let State {
-                    history, watches, ..
-                } = &mut *on.shared.state();
-                // A session is one consumer, so the order of its deliveries is checked across its
-                // connections.
-                history.receipts.resize_with(watches.len(), Vec::new);
-                self.client
-                    .receive(&mut on.connection.socket, |payload, is_dup| {
-                        history.receipts[on.index as usize].push(receipt(payload, &filler, is_dup));
-                        watches[on.index as usize].on_progress();
-                    })?;
+    /// Handles the PUBACK, PUBREC and PUBCOMP packets that the socket has read: marks attempts as
+    /// confirmed, answers PUBREC with PUBREL, and forgets the finished messages.
+    fn read_acknowledgements(
+        &mut self,
+        socket: &mut Socket,
+        sendings: &mut [Sending],
+        status: &mut ClientStatus,
+    ) -> Result<(), Error> {
+        while let Some(answer) = self.client.next(socket, |_, _| {})? {
+            let Answer::Ack(packet_kind, id, is_success) = answer else {
+                return Err(unexpected("a packet"));
+            };
+            let mut unfinished = self.unfinished.iter();
+            let Some((&message, &attempt)) = unfinished.find(|(message, _)| id_of(**message) == id)
+            else {
+                return Err(unexpected("an acknowledgement"));
+            };
+
+            // PUBCOMP reports an unknown packet id if the first PUBREL has arrived too.
+            if is_success && packet_kind != kind::PUBCOMP {
+                sendings[attempt].confirmed = true;
+                status.on_progress();
             }
-            if !on.turn().await? {
-                return Ok(());
+            if is_success && packet_kind == kind::PUBREC {
+                put_ack(socket, kind::PUBREL, id);
+            } else {
+                self.unfinished.remove(&message);
             }
         }
+        Ok(())
+    }
+
+    /// Acknowledges the deliveries on the subscriber's connection, and records them in the history.
+    pub(super) async fn consume(&mut self, subscriber: &mut Client<'_>) -> Result<(), Error> {
+        let filler = filler(subscriber.shared.options.size);
+        loop {
+            // Deliveries may have arrived together with CONNACK, so reading comes first.
+            self.read_deliveries(subscriber, &filler)?;
+            if subscriber.should_return_home() {
+                return Ok(());
+            }
+            subscriber.poll_socket().await?;
+        }
+    }
+
+    /// Records and acknowledges the deliveries that the subscriber's socket has read.
+    fn read_deliveries(&mut self, subscriber: &mut Client<'_>, filler: &[u8]) -> Result<(), Error> {
+        let state = &mut *subscriber.shared.state.lock();
+        let index = subscriber.index as usize;
+
+        // A session is one consumer, so the order of its deliveries is checked across its
+        // connections.
+        let receipts = &mut state.history.receipts;
+        receipts.resize_with(state.clients.len(), Vec::new);
+        let socket = &mut subscriber.connection.socket;
+        self.client.receive(socket, |payload, is_dup| {
+            receipts[index].push(receipt(payload, filler, is_dup));
+            state.clients[index].on_progress();
+        })
     }
 }

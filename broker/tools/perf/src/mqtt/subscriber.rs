@@ -61,7 +61,7 @@ pub(crate) async fn run(
                     let now = now_ns();
                     let metrics = &mut *meter.lock();
                     client.receive(socket, |payload, is_dup| {
-                        count(metrics, now, payload, is_dup)
+                        count(metrics, now, payload, is_dup);
                     })?;
                 }
                 connection::turn(socket, &mut stop).await?;

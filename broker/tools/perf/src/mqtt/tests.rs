@@ -82,7 +82,7 @@ async fn only_pubrel_frees_the_packet_id_of_a_delivery_with_qos_2() {
     );
     client
         .receive(&mut socket, |payload, is_dup| {
-            got.push((payload[0], is_dup))
+            got.push((payload[0], is_dup));
         })
         .expect("they are valid");
     assert_eq!(got, [(b'a', false), (b'b', false), (b'c', true)]);

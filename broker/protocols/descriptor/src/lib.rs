@@ -9,36 +9,39 @@ use warren_management::protocols::Extension;
 use warren_replicas::queue::MachineKind;
 use warren_session::session::{Limits, Name, Offer};
 
-/// One protocol.
+/// Everything that one client protocol adds to the broker.
 pub struct Descriptor {
     /// How a listener serves its clients.
     pub offer: Offer,
-    /// `None` if it shares AMQP's ports, and has no section of the configuration.
+    /// The protocol's own ports. `None` if it shares AMQP's ports, and so has no section in the
+    /// configuration.
     pub ports: Option<Ports>,
-    /// The state machines of its stores and inboxes.
+    /// The replicated state machines that the protocol needs beside queues and streams.
     pub machines: &'static [MachineKind],
-    /// For the command line.
+    /// Builds the commands that the protocol adds to the command line.
     pub commands: fn() -> Vec<Command>,
-    /// What a node does for those commands and for its routes.
+    /// The operations that a node performs for the protocol's commands and HTTP routes.
     pub verbs: &'static [Verb],
-    /// Its routes of the HTTP API, and its metrics.
+    /// The routes and the metrics that the protocol adds to the HTTP API.
     pub http: Option<Extension>,
 }
 
-/// What a protocol with ports of its own has to say. Its connections get their own threads,
-/// admission and limit.
+/// The configuration of a protocol that listens on ports of its own. The connections of such a
+/// protocol have their own threads, admission control and limit.
 pub struct Ports {
-    /// The name of its section, and that with its defaults. The section names the listeners.
+    /// The name of the protocol's section in the configuration, and a function that builds the
+    /// section with its defaults. The section defines the listeners.
     pub section: (&'static str, fn() -> Box<dyn Section>),
-    /// Its names in metrics.
+    /// The names under which the protocol's versions appear in metrics.
     pub names: &'static [Name],
-    /// Changes AMQP's limits into its own. Returns the most connections; 0: as many as there are
-    /// sockets left.
+    /// Adapts AMQP's session limits to the protocol. Returns the maximum number of connections; 0
+    /// means as many as there are sockets left.
     pub limits: fn(&Config, &mut Limits) -> usize,
 }
 
 impl Descriptor {
-    /// A protocol that is nothing but a translation on AMQP's ports.
+    /// Describes a protocol that is served on AMQP's ports and adds nothing else: no options,
+    /// machines, commands or routes.
     pub const fn of(offer: Offer) -> Self {
         Self {
             offer,

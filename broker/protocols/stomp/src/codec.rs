@@ -16,11 +16,11 @@ use warren_model::output::Sink;
 
 /// The most headers of a frame, as in RabbitMQ.
 pub const HEADERS_MAX: usize = 100;
-/// The longest head. Its headers then fit into the one frame that AMQP 0-9-1 has for a message's
-/// properties.
+/// The size limit for a frame's command and headers, in bytes. With it, the headers fit into the
+/// one frame that AMQP 0-9-1 has for a message's properties.
 pub const HEAD_LEN_MAX: usize = 64 << 10;
 /// What follows a body. The line end is for people who read the stream.
-const END: &[u8] = b"\0\n";
+const FRAME_END: &[u8] = b"\0\n";
 
 /// A received frame.
 #[derive(Clone, Debug, Default)]
@@ -29,8 +29,22 @@ pub struct Frame {
     text: String,
     command_len: usize,
     /// The names and values in `text`. No two names are equal.
-    headers: Vec<[Range<usize>; 2]>,
+    headers: Vec<HeaderSpan>,
     pub body: Bytes,
+}
+
+/// Where a header's name and value are in the text of its [`Frame`].
+#[derive(Clone, Debug)]
+struct HeaderSpan {
+    name: Range<usize>,
+    value: Range<usize>,
+}
+
+/// How a backslash in a header is read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Backslash {
+    BeginsEscape,
+    Literal,
 }
 
 /// Why the input is no frame. The start of the next frame cannot be found after that.
@@ -61,36 +75,44 @@ impl Frame {
         &self.text[..self.command_len]
     }
 
+    /// The value of the first header with this name.
     pub fn header(&self, name: &str) -> Option<&str> {
-        self.headers()
-            .find_map(|(given, value)| (given == name).then_some(value))
+        let (_, value) = self.headers().find(|(other, _)| *other == name)?;
+        Some(value)
     }
 
-    /// Names and values, in their order. Of equal names only the first one counts.
+    /// The headers' names and values, in their order. Of headers with equal names, only the first
+    /// is returned.
     pub fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.headers
-            .iter()
-            .map(|[name, value]| (&self.text[name.clone()], &self.text[value.clone()]))
+        self.headers.iter().map(|span| {
+            (
+                &self.text[span.name.clone()],
+                &self.text[span.value.clone()],
+            )
+        })
     }
 
-    /// Drops the spaces before each value, which STOMP 1.0 allows.
+    /// Drops the spaces before each header's value, which STOMP 1.0 allows.
     pub fn trim_values(&mut self) {
-        for [_, value] in &mut self.headers {
-            value.start = value.end - self.text[value.clone()].trim_start_matches(' ').len();
+        for HeaderSpan { value, .. } in &mut self.headers {
+            let trimmed = self.text[value.clone()].trim_start_matches(' ');
+            value.start = value.end - trimmed.len();
         }
     }
 
-    /// Reads a head without its empty line.
+    /// Parses the command and the headers. `head` lacks the empty line that ends them.
     fn parse(head: &str) -> Result<Self, Error> {
         match head.lines().next() {
-            Some("CONNECT" | "CONNECTED") => Self::parse_as(head, false),
+            Some("CONNECT" | "CONNECTED") => Self::parse_with(head, Backslash::Literal),
             // The standard leaves open whether this frame has escapes, and clients differ.
-            Some("STOMP") => Self::parse_as(head, true).or_else(|_| Self::parse_as(head, false)),
-            _ => Self::parse_as(head, true),
+            Some("STOMP") => Self::parse_with(head, Backslash::BeginsEscape)
+                .or_else(|_| Self::parse_with(head, Backslash::Literal)),
+            _ => Self::parse_with(head, Backslash::BeginsEscape),
         }
     }
 
-    fn parse_as(head: &str, has_escapes: bool) -> Result<Self, Error> {
+    /// Parses the command and the headers, reading backslashes in the given way.
+    fn parse_with(head: &str, backslash: Backslash) -> Result<Self, Error> {
         let mut lines = head.lines();
         let mut text = String::with_capacity(head.len());
         text.push_str(lines.next().unwrap_or_default());
@@ -105,23 +127,31 @@ impl Frame {
                 return Err(Error::TooManyHeaders);
             }
             let (name, value) = line.split_once(':').ok_or(Error::NoColon(number))?;
-            let mut append = |part| {
-                append(&mut frame.text, part, has_escapes).ok_or(Error::UnknownEscape(number))
-            };
-            let name = append(name)?;
-            let value = append(value)?;
-            if frame.header(&frame.text[name.clone()]).is_none() {
-                frame.headers.push([name, value]);
+            let name = append_unescaped(&mut frame.text, name, backslash)
+                .ok_or(Error::UnknownEscape(number))?;
+            let value = append_unescaped(&mut frame.text, value, backslash)
+                .ok_or(Error::UnknownEscape(number))?;
+
+            let is_repeated = frame.header(&frame.text[name.clone()]).is_some();
+            if !is_repeated {
+                frame.headers.push(HeaderSpan { name, value });
             }
         }
         Ok(frame)
     }
 }
 
-/// Appends a name or a value, and returns where it is. `None` if it has an unknown escape.
-fn append(text: &mut String, mut part: &str, has_escapes: bool) -> Option<Range<usize>> {
+/// Appends a header's name or value to `text` with its escapes resolved, and returns where it is
+/// there. Returns `None` if it has an unknown escape.
+fn append_unescaped(
+    text: &mut String,
+    mut part: &str,
+    backslash: Backslash,
+) -> Option<Range<usize>> {
     let start = text.len();
-    while has_escapes && let Some((before, after)) = part.split_once('\\') {
+    while backslash == Backslash::BeginsEscape
+        && let Some((before, after)) = part.split_once('\\')
+    {
         text.push_str(before);
         text.push(match after.as_bytes().first()? {
             b'c' => ':',
@@ -140,105 +170,128 @@ fn append(text: &mut String, mut part: &str, has_escapes: bool) -> Option<Range<
 #[derive(Debug, Default)]
 pub struct Decoder {
     /// How many bytes of the input were searched for the end of the head, or of the body.
-    searched: usize,
+    searched_len: usize,
     /// The first frame of the input, once its head is complete.
-    begun: Option<Begun>,
+    partial: Option<PartialFrame>,
 }
 
+/// A frame whose head is parsed, and whose body may be incomplete.
 #[derive(Debug)]
-struct Begun {
+struct PartialFrame {
     frame: Frame,
+    /// The length of the head, including its empty line.
     head_len: usize,
+    /// The `content-length`. Without one, the first NUL ends the body.
     body_len: Option<usize>,
 }
 
 /// Removes what may stand between frames: heart-beats, which are line ends, and NULs.
 pub fn skip_filler(input: &mut BytesMut) {
-    input.advance(
-        input
-            .iter()
-            .take_while(|byte| matches!(byte, b'\n' | b'\r' | 0))
-            .count(),
-    );
+    let filler = input
+        .iter()
+        .take_while(|byte| matches!(byte, b'\n' | b'\r' | 0));
+    input.advance(filler.count());
+}
+
+/// The number of bytes before the first NUL, or of all bytes if there is none.
+fn len_before_nul(bytes: &[u8]) -> usize {
+    // This is the standard library's fast search for a byte.
+    std::ffi::CStr::from_bytes_until_nul(bytes).map_or(bytes.len(), |text| text.count_bytes())
 }
 
 impl Decoder {
-    /// Takes the next frame if it is complete. Its size includes the head and the NUL.
+    /// Takes the next frame from `input`, or returns `None` if it is incomplete. `size_max` limits
+    /// the frame's size in bytes, including the head and the NUL.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the frame is malformed or too large. The decoder must not be used after that.
     pub fn decode(
         &mut self,
         input: &mut BytesMut,
         size_max: usize,
     ) -> Result<Option<Frame>, Error> {
         skip_filler(input);
-        if self.begun.is_none() {
-            self.begun = self.read_head(input, size_max)?;
+        if self.partial.is_none() {
+            self.partial = self.read_head(input, size_max)?;
         }
-        let Some(Begun {
+        let Some(PartialFrame {
             head_len, body_len, ..
-        }) = self.begun
+        }) = self.partial
         else {
             return Ok(None);
         };
-        let end = match body_len {
+
+        let body_end = match body_len {
             Some(len) => head_len.saturating_add(len),
             None => {
-                let rest = &input[self.searched..];
-                // This is the standard library's fast search for a byte.
-                self.searched += std::ffi::CStr::from_bytes_until_nul(rest)
-                    .map_or(rest.len(), |it| it.count_bytes());
-                self.searched
+                self.searched_len += len_before_nul(&input[self.searched_len..]);
+                self.searched_len
             }
         };
-        match input.get(end) {
-            _ if end >= size_max => Err(Error::TooLarge(size_max)),
-            None => Ok(None),
-            Some(1..) => Err(Error::Unterminated(end - head_len)),
-            Some(0) => {
-                let body = input.split_to(end + 1).freeze().slice(head_len..end);
-                Ok(std::mem::take(self).begun.map(|begun| Frame {
-                    body,
-                    ..begun.frame
-                }))
-            }
+        if body_end >= size_max {
+            return Err(Error::TooLarge(size_max));
         }
+        let Some(&terminator) = input.get(body_end) else {
+            return Ok(None);
+        };
+        if terminator != 0 {
+            return Err(Error::Unterminated(body_end - head_len));
+        }
+
+        let partial = self.partial.take().expect("the frame's head is parsed");
+        self.searched_len = 0;
+        let body = input
+            .split_to(body_end + 1)
+            .freeze()
+            .slice(head_len..body_end);
+        Ok(Some(Frame {
+            body,
+            ..partial.frame
+        }))
     }
 
-    /// The `content-length` of the incomplete frame.
+    /// The `content-length` of the incomplete frame, if its head has arrived and has one.
     pub fn announced_len(&self) -> Option<usize> {
-        self.begun.as_ref()?.body_len
+        self.partial.as_ref()?.body_len
     }
 
-    fn read_head(&mut self, input: &[u8], size_max: usize) -> Result<Option<Begun>, Error> {
+    /// Searches the input for the empty line that ends the head, and parses the head. Returns
+    /// `None` if that line has not arrived yet.
+    fn read_head(&mut self, input: &[u8], size_max: usize) -> Result<Option<PartialFrame>, Error> {
         let len_max = size_max.min(HEAD_LEN_MAX);
         let allowed = &input[..input.len().min(len_max)];
-        while let Some(found) = allowed[self.searched..]
+        while let Some(found) = allowed[self.searched_len..]
             .iter()
             .position(|byte| matches!(byte, b'\n' | 0))
         {
-            self.searched += found + 1;
-            let lines = match &allowed[..self.searched] {
+            self.searched_len += found + 1;
+            let lines = match &allowed[..self.searched_len] {
                 [.., 0] => return Err(Error::NoEmptyLine),
-                [.., b'\n', b'\n'] => &allowed[..self.searched - 1],
-                [.., b'\n', b'\r', b'\n'] => &allowed[..self.searched - 2],
+                [.., b'\n', b'\n'] => &allowed[..self.searched_len - 1],
+                [.., b'\n', b'\r', b'\n'] => &allowed[..self.searched_len - 2],
                 _ => continue,
             };
-            let frame = Frame::parse(str::from_utf8(lines).map_err(|_| Error::NotUtf8)?)?;
-            let body_len = frame
-                .header("content-length")
-                .map(|len| len.trim().parse())
-                .transpose();
-            let body_len = body_len.map_err(|_| Error::InvalidLength)?;
-            return Ok(Some(Begun {
+
+            let head = str::from_utf8(lines).map_err(|_| Error::NotUtf8)?;
+            let frame = Frame::parse(head)?;
+            let body_len = match frame.header("content-length") {
+                Some(len) => Some(len.trim().parse().map_err(|_| Error::InvalidLength)?),
+                None => None,
+            };
+            return Ok(Some(PartialFrame {
                 frame,
-                head_len: self.searched,
+                head_len: self.searched_len,
                 body_len,
             }));
         }
-        self.searched = allowed.len();
-        match input.len() < len_max {
-            true => Ok(None),
-            false if size_max <= HEAD_LEN_MAX => Err(Error::TooLarge(size_max)),
-            false => Err(Error::HeadTooLong),
+        self.searched_len = allowed.len();
+        if input.len() < len_max {
+            Ok(None)
+        } else if size_max <= HEAD_LEN_MAX {
+            Err(Error::TooLarge(size_max))
+        } else {
+            Err(Error::HeadTooLong)
         }
     }
 }
@@ -254,6 +307,7 @@ impl Head {
         Self(text)
     }
 
+    /// Returns the head with one more header.
     pub fn with(mut self, name: &str, value: impl Display) -> Self {
         self.add(name, value);
         self
@@ -268,7 +322,8 @@ impl Head {
         self.0.push('\n');
     }
 
-    /// Appends the frame. `before` gets the buffer first, with the frame's length.
+    /// Appends the whole frame to `out`: this head and `body`. `before` is called first, with the
+    /// buffer and the frame's length, so that it can write a WebSocket header.
     pub fn put(
         mut self,
         body: Bytes,
@@ -279,13 +334,14 @@ impl Head {
             self.add("content-length", body.len());
         }
         self.0.push('\n');
-        before(out.buffer(), self.0.len() + body.len() + END.len());
+        before(out.buffer(), self.0.len() + body.len() + FRAME_END.len());
         out.buffer().extend_from_slice(self.0.as_bytes());
         out.share(body);
-        out.buffer().extend_from_slice(END);
+        out.buffer().extend_from_slice(FRAME_END);
     }
 }
 
+/// Appends text to a string, and escapes it for use in a header.
 struct Escaping<'a>(&'a mut String);
 
 impl std::fmt::Write for Escaping<'_> {

@@ -24,13 +24,13 @@ use warren_session::session::{
 
 pub(crate) use self::connect::session_name;
 use self::connect::{Connecting, VERSIONS, Version};
-use self::send::{Outgoing, Sends};
+use self::send::{SendRequest, Sends};
 use self::subscribe::{Settlement, Subscribe, Subscriptions, Unsubscribe};
 use self::transaction::Transactions;
 use crate::NAMES;
 use crate::codec::{Decoder, Frame, Head, skip_filler};
 use crate::destination::Destination;
-use crate::fault::Fault;
+use crate::fault::{Fault, Severity};
 use crate::settings::Settings;
 
 mod connect;
@@ -38,14 +38,17 @@ mod send;
 mod subscribe;
 mod transaction;
 
-/// The estimated memory of a task and of each of its headers, beside their texts.
+/// The estimated memory of a task, without its frame's headers and body.
 const TASK_BYTES: usize = 1 << 10;
+/// The estimated memory of one header, without its name and value.
 const HEADER_BYTES: usize = 128;
-/// The cost of an ERROR, in steps of a turn's work. It is many times as long as the shortest frame
-/// that causes one.
+/// The capacity to which an empty task queue shrinks.
+const IDLE_TASK_SLOTS: usize = 4;
+/// How many steps of the session's work budget an ERROR costs. The cost is high because an ERROR
+/// is many times as long as the shortest frame that causes one.
 const ERROR_STEPS: usize = 100;
-/// A client with an incomplete CONNECT is told so long before the session's timeout, which closes
-/// without a word.
+/// How long before the session's handshake timeout a client with an incomplete CONNECT gets an
+/// ERROR. The timeout itself closes the socket without any explanation.
 const LOGIN_MARGIN_MS: u64 = 50;
 
 /// The protocol state of one client connection.
@@ -55,22 +58,25 @@ pub struct Connection {
     state: State,
     version: Version,
     /// The header `session` of CONNECTED, which is part of each message's id.
-    name: String,
+    session_name: String,
     /// The session's only channel, which has confirms.
     channel: ChannelId,
     decoder: Decoder,
-    /// The bytes that have stayed in the input.
+    /// How many bytes of the input are not consumed yet.
     input_len: usize,
-    /// Whether those bytes wait for the login or for a task.
+    /// Whether the unconsumed input waits for the login or for a task.
     is_input_waiting: bool,
+    /// The tasks that are not finished, in the order in which they must be performed.
     tasks: VecDeque<Task>,
+    /// The estimated memory of `tasks`.
     tasks_bytes: usize,
     /// What the first task waits for.
-    awaits: Option<Awaits>,
-    /// The queue that the last request has declared.
-    declared: Option<QueueName>,
-    /// Set from CONNECTED until the client's first frames are done: when to stop waiting for them.
-    first_frames_ms: Option<u64>,
+    wait: Option<Wait>,
+    /// The queue that the last request to the session has declared.
+    declared_queue: Option<QueueName>,
+    /// Until when the connection still counts as connecting after CONNECTED, so that admission
+    /// control covers the client's first frames. `None` once those are performed.
+    first_frames_deadline_ms: Option<u64>,
     sends: Sends,
     subscriptions: Subscriptions,
     transactions: Transactions,
@@ -79,22 +85,24 @@ pub struct Connection {
 enum State {
     /// Waits for CONNECT.
     New,
+    /// Waits for the login and the virtual host.
     Connecting(Box<Connecting>),
     Connected,
-    /// With the `receipt` of its DISCONNECT.
+    /// The session is ending. Holds the `receipt` of a DISCONNECT until its RECEIPT is sent.
     Ended(Option<String>),
 }
 
-/// What a frame asks for.
+/// The work that a validated frame asks for.
 struct Task {
     action: Action,
+    /// The frame's header `receipt`, which asks for a RECEIPT once the work is done.
     receipt: Option<String>,
-    /// Its estimated memory.
+    /// The task's estimated memory.
     bytes: usize,
 }
 
 enum Action {
-    Send(Box<Outgoing>),
+    Send(Box<SendRequest>),
     Subscribe(Box<Subscribe>),
     Unsubscribe(Box<Unsubscribe>),
     Settle(Settlement),
@@ -106,15 +114,22 @@ enum Action {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Awaits {
+enum Wait {
+    /// The session's answer to a request.
     Answer,
+    /// The decision on a permission.
     Decision,
+    /// The confirms of published messages.
     Confirms,
 }
 
-/// Where a task stands after a step: `None` if it is done. Otherwise it is performed again when its
-/// wait is over.
-type Step = Result<Option<Awaits>, Fault>;
+/// Where a task stands after a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Progress {
+    Done,
+    /// The task is performed again when this wait is over.
+    Waiting(Wait),
+}
 
 impl Protocol for Connection {
     fn name(&self) -> &'static Name {
@@ -136,29 +151,34 @@ impl Protocol for Connection {
 
     fn on_event(&mut self, event: Event) {
         if let Err(fault) = self.handle(event) {
-            self.fail(&fault, None);
+            self.send_error(&fault, None);
         }
     }
 
     fn finish_work(&mut self) {
         self.perform_tasks();
-        if !self.is_busy() {
-            self.first_frames_ms
-                .take_if(|due_ms| *due_ms <= self.session.now_ms() && !self.is_input_waiting);
-        }
-        if self
-            .login_due_ms()
-            .is_some_and(|due_ms| due_ms <= self.session.now_ms())
+
+        let now_ms = self.session.now_ms();
+        let is_idle = !self.is_busy() && !self.is_input_waiting;
+        if is_idle
+            && self
+                .first_frames_deadline_ms
+                .is_some_and(|deadline_ms| deadline_ms <= now_ms)
         {
-            self.fail(
-                &Fault::closing("Bad CONNECT", "the first frame was not complete in time"),
-                None,
-            );
+            self.first_frames_deadline_ms = None;
+        }
+
+        if self
+            .login_deadline_ms()
+            .is_some_and(|deadline_ms| deadline_ms <= now_ms)
+        {
+            let fault = Fault::closing("Bad CONNECT", "the first frame was not complete in time");
+            self.send_error(&fault, None);
         }
     }
 
     fn has_work(&self) -> bool {
-        !self.tasks.is_empty() && self.awaits.is_none()
+        !self.tasks.is_empty() && self.wait.is_none()
     }
 
     fn is_busy(&self) -> bool {
@@ -166,15 +186,16 @@ impl Protocol for Connection {
     }
 
     fn is_connecting(&self) -> bool {
-        matches!(self.state, State::Connecting(_)) || self.first_frames_ms.is_some()
+        matches!(self.state, State::Connecting(_)) || self.first_frames_deadline_ms.is_some()
     }
 
     /// A SEND just before the socket closes must arrive, and a client that has closed only its own
     /// half gets its receipts. A subscriber is not waited for: it would go on taking messages.
     fn holds_input(&self) -> bool {
         let owes_receipt =
-            self.sends.is_unconfirmed_from(0) || matches!(self.state, State::Ended(Some(_)));
-        !self.tasks.is_empty() || (owes_receipt && self.subscriptions.gauges().consumers == 0)
+            self.sends.has_unconfirmed() || matches!(self.state, State::Ended(Some(_)));
+        let is_subscriber = self.subscriptions.gauges().consumers > 0;
+        !self.tasks.is_empty() || (owes_receipt && !is_subscriber)
     }
 
     fn has_channels(&self) -> bool {
@@ -182,27 +203,32 @@ impl Protocol for Connection {
     }
 
     fn poll_ms(&self) -> Option<u64> {
-        self.first_frames_ms
-            .or_else(|| self.login_due_ms())?
-            .checked_sub(self.session.now_ms())
-            .filter(|left_ms| *left_ms > 0)
+        let deadline_ms = self
+            .first_frames_deadline_ms
+            .or_else(|| self.login_deadline_ms())?;
+        let left_ms = deadline_ms.saturating_sub(self.session.now_ms());
+        (left_ms > 0).then_some(left_ms)
     }
 
     fn buffered(&self) -> Buffered {
+        // While the connection is busy, the input waits for the broker and not for the client.
+        let incomplete_frame_len = if self.is_busy() { 0 } else { self.input_len };
         Buffered {
-            unfinished: if self.is_busy() { 0 } else { self.input_len } + self.transactions.bytes(),
+            unfinished: incomplete_frame_len + self.transactions.bytes(),
             held: self.tasks_bytes + self.sends.bytes(),
             declared: self.subscriptions.bytes(),
         }
     }
 
     fn details(&self) -> Details {
-        let channel = ChannelInfo {
-            number: self.channel.number,
-            gauges: self.gauges(0),
-            ..ChannelInfo::default()
-        };
-        let channels = Vec::from_iter(matches!(self.state, State::Connected).then_some(channel));
+        let mut channels = Vec::new();
+        if matches!(self.state, State::Connected) {
+            channels.push(ChannelInfo {
+                number: self.channel.number,
+                gauges: self.subscriptions.gauges(),
+                ..ChannelInfo::default()
+            });
+        }
         Details {
             channel_max: 1,
             channels,
@@ -218,7 +244,7 @@ impl Protocol for Connection {
 impl FrameReader for Connection {
     type Frame = Frame;
 
-    /// What a client holds can be settled whatever the metadata say.
+    /// ACK and NACK only settle deliveries that the client holds, so they need no metadata.
     fn needs_metadata(input: &[u8]) -> bool {
         !(input.starts_with(b"ACK") || input.starts_with(b"NACK"))
     }
@@ -238,7 +264,7 @@ impl FrameReader for Connection {
         if is_new && self.settings.implicit_connect && connect::is_implicit(input) {
             // The frame stays in the input until the login is done.
             if let Err(fault) = self.connect(None) {
-                self.fail(&fault, None);
+                self.send_error(&fault, None);
             }
             return Measured::NoFrame;
         }
@@ -257,7 +283,11 @@ impl FrameReader for Connection {
                 message_size: self.decoder.announced_len().map(|len| len as u64),
             },
             Err(error) => {
-                self.fail(&Fault::closing("Bad frame", error.to_string()), None);
+                let fault = Fault {
+                    severity: Severity::Undecodable,
+                    ..Fault::closing("Bad frame", error.to_string())
+                };
+                self.send_error(&fault, None);
                 Measured::NoFrame
             }
         }
@@ -274,7 +304,7 @@ impl Connection {
     pub fn new(session: Session) -> Self {
         Self {
             settings: session.limits().protocol_settings(),
-            name: session_name(session.endpoints()),
+            session_name: session_name(session.endpoints()),
             session,
             state: State::New,
             version: Version::V10,
@@ -284,18 +314,18 @@ impl Connection {
             is_input_waiting: false,
             tasks: VecDeque::new(),
             tasks_bytes: 0,
-            awaits: None,
-            declared: None,
-            first_frames_ms: None,
+            wait: None,
+            declared_queue: None,
+            first_frames_deadline_ms: None,
             sends: Sends::default(),
             subscriptions: Subscriptions::default(),
             transactions: Transactions::default(),
         }
     }
 
-    /// `None` until bytes have arrived, because TLS or WebSocket may not be ready for an ERROR
-    /// before that.
-    fn login_due_ms(&self) -> Option<u64> {
+    /// When a client whose first frame is incomplete gets an ERROR. `None` until bytes have
+    /// arrived, because TLS or WebSocket may not be ready to carry an ERROR before that.
+    fn login_deadline_ms(&self) -> Option<u64> {
         let has_begun = matches!(self.state, State::New) && self.input_len > 0;
         has_begun.then(|| self.session.limits().handshake_timeout_ms - LOGIN_MARGIN_MS)
     }
@@ -308,7 +338,10 @@ impl Connection {
                 "You must log in using CONNECT first",
             )),
             _ => {
-                self.first_frames_ms = self.first_frames_ms.map(|_| 0);
+                // The first frames have come, so there is no need to wait for the deadline.
+                if let Some(deadline_ms) = &mut self.first_frames_deadline_ms {
+                    *deadline_ms = 0;
+                }
                 if self.version == Version::V10 {
                     frame.trim_values();
                 }
@@ -316,18 +349,21 @@ impl Connection {
             }
         };
         if let Err(fault) = result {
-            self.spoil_transaction(&frame);
-            self.fail(&fault, frame.header("receipt"));
+            self.abort_transaction_of(&frame);
+            self.send_error(&fault, frame.header("receipt"));
         }
     }
 
-    /// Checks a frame, and queues what it asks for or adds that to its transaction.
+    /// Validates a frame, and queues its task or adds the task to the frame's transaction.
     fn add_task(&mut self, frame: &Frame) -> Result<(), Fault> {
         let action = match frame.command() {
-            "SEND" => Action::Send(Outgoing::of(frame, self.destination(frame)?)?),
-            "ACK" | "NACK" => Action::Settle(self.settlement(frame)?),
-            "SUBSCRIBE" => Action::Subscribe(self.subscription(frame)?),
-            "UNSUBSCRIBE" => Action::Unsubscribe(self.unsubscription(frame)?),
+            "SEND" => {
+                let destination = self.parse_destination(frame)?;
+                Action::Send(SendRequest::from_frame(frame, destination)?)
+            }
+            "ACK" | "NACK" => Action::Settle(self.parse_settlement(frame)?),
+            "SUBSCRIBE" => Action::Subscribe(self.parse_subscribe(frame)?),
+            "UNSUBSCRIBE" => Action::Unsubscribe(self.parse_unsubscribe(frame)?),
             "BEGIN" => self.begin(frame)?,
             "COMMIT" => self.commit(frame)?,
             "ABORT" => self.abort(frame)?,
@@ -339,121 +375,121 @@ impl Connection {
                 ));
             }
             other => {
-                return Err(Fault::of_frame(
+                return Err(Fault::non_closing(
                     "Bad command",
                     format!("there is no command '{other:.100}'"),
                 ));
             }
         };
-        let headers: usize = frame
-            .headers()
-            .map(|(name, value)| HEADER_BYTES + name.len() + 2 * value.len())
-            .sum();
-        let bytes = TASK_BYTES + headers + frame.body.len();
+
         let task = Task {
             action,
             receipt: frame.header("receipt").map(str::to_owned),
-            bytes,
+            bytes: estimate_task_bytes(frame),
         };
-        match (&task.action, frame.header("transaction")) {
-            (Action::Send(_) | Action::Settle(_), Some(transaction)) => {
-                self.hold_back(transaction, task)?
-            }
-            _ => self.push(task),
+        let is_transactional = matches!(task.action, Action::Send(_) | Action::Settle(_));
+        if is_transactional && let Some(transaction) = frame.header("transaction") {
+            return self.add_to_transaction(transaction, task);
         }
+        self.push_task(task);
         Ok(())
     }
 
-    fn destination(&self, frame: &Frame) -> Result<Destination, Fault> {
-        let missing = || Fault::missing("Missing destination", frame.command(), "destination");
-        Destination::parse(
-            frame.header("destination").ok_or_else(missing)?,
-            &self.settings,
-        )
+    /// Parses the frame's header `destination`, which must be present.
+    fn parse_destination(&self, frame: &Frame) -> Result<Destination, Fault> {
+        let Some(destination) = frame.header("destination") else {
+            return Err(Fault::missing_header(
+                "Missing destination",
+                frame.command(),
+                "destination",
+            ));
+        };
+        Destination::parse(destination, &self.settings)
     }
 
-    fn push(&mut self, task: Task) {
+    fn push_task(&mut self, task: Task) {
         self.tasks_bytes += task.bytes;
         self.tasks.push_back(task);
     }
 
+    /// Performs the queued tasks in order, until one has to wait or the session's work budget is
+    /// used up.
     fn perform_tasks(&mut self) {
-        while self.awaits.is_none()
-            && self.session.may_work()
-            && let Some(mut task) = self.tasks.pop_front()
-        {
+        while self.wait.is_none() && self.session.may_work() {
+            let Some(mut task) = self.tasks.pop_front() else {
+                break;
+            };
             self.session.add_work(1);
             self.tasks_bytes -= task.bytes;
+
             match self.perform_task(&mut task) {
-                Ok(None) => task
-                    .receipt
-                    .iter()
-                    .for_each(|receipt| self.send_receipt(receipt)),
-                Ok(awaits) => {
-                    self.awaits = awaits;
+                Ok(Progress::Done) => {
+                    if let Some(receipt) = &task.receipt {
+                        self.send_receipt(receipt);
+                    }
+                }
+                Ok(Progress::Waiting(wait)) => {
+                    self.wait = Some(wait);
                     self.tasks_bytes += task.bytes;
                     self.tasks.push_front(task);
                 }
-                Err(fault) => self.fail(&fault, task.receipt.as_deref()),
+                Err(fault) => self.send_error(&fault, task.receipt.as_deref()),
             }
         }
-        // A transaction must not leave the slots of its tasks behind.
+
+        // Release the capacity that the tasks of a large transaction have needed.
         if self.tasks.is_empty() {
-            self.tasks.shrink_to(4);
+            assert_eq!(self.tasks_bytes, 0, "only queued tasks are counted");
+            self.tasks.shrink_to(IDLE_TASK_SLOTS);
         }
     }
 
-    /// Takes the task's next step. Takes its receipt too if that has to wait longer.
-    fn perform_task(&mut self, task: &mut Task) -> Step {
+    /// Performs the task's next step. If the RECEIPT is due later than the task's end, as for a
+    /// SEND, the step takes the receipt out of the task.
+    fn perform_task(&mut self, task: &mut Task) -> Result<Progress, Fault> {
         match &mut task.action {
-            Action::Send(outgoing) => self.publish(outgoing, &mut task.receipt),
+            Action::Send(send) => self.publish(send, &mut task.receipt),
             Action::Subscribe(subscribe) => self.subscribe(subscribe),
             Action::Unsubscribe(unsubscribe) => Ok(self.unsubscribe(unsubscribe)),
-            Action::Settle(settlement) => self.settle(settlement).map(|()| None),
-            Action::AwaitConfirms(first) => Ok(self
-                .sends
-                .is_unconfirmed_from(*first)
-                .then_some(Awaits::Confirms)),
-            Action::Disconnect if task.receipt.is_some() && self.sends.is_unconfirmed_from(0) => {
-                Ok(Some(Awaits::Confirms))
+            Action::Settle(settlement) => {
+                self.settle(settlement)?;
+                Ok(Progress::Done)
             }
-            Action::Disconnect => {
-                if task.receipt.is_some() {
-                    self.sends.check_none_dropped()?;
+            Action::AwaitConfirms(first) => {
+                if self.sends.has_unconfirmed_from(*first) {
+                    Ok(Progress::Waiting(Wait::Confirms))
+                } else {
+                    Ok(Progress::Done)
                 }
-                self.state = State::Ended(task.receipt.take());
-                self.session.end(End::ByClient("DISCONNECT"));
-                Ok(None)
             }
-            Action::Done => Ok(None),
+            Action::Disconnect => self.disconnect(&mut task.receipt),
+            Action::Done => Ok(Progress::Done),
         }
     }
 
+    /// Ends the session for a DISCONNECT. Its RECEIPT vouches for all messages of the connection,
+    /// so with a `receipt` their confirms are awaited first.
+    fn disconnect(&mut self, receipt: &mut Option<String>) -> Result<Progress, Fault> {
+        if receipt.is_some() {
+            if self.sends.has_unconfirmed() {
+                return Ok(Progress::Waiting(Wait::Confirms));
+            }
+            self.sends.check_none_dropped()?;
+        }
+
+        self.state = State::Ended(receipt.take());
+        self.session.end(End::ByClient("DISCONNECT"));
+        Ok(Progress::Done)
+    }
+
+    /// Handles an event of the session. The caller reports a fault to the client.
     fn handle(&mut self, event: Event) -> Result<(), Fault> {
         match (event, &mut self.state) {
-            (Event::Ended, state) => {
-                // The refusal of a login comes after the session's end has begun.
-                if matches!(state, State::New | State::Connected) {
-                    *state = State::Ended(None);
-                }
-                (
-                    self.tasks,
-                    self.tasks_bytes,
-                    self.first_frames_ms,
-                    self.decoder,
-                ) = Default::default();
-                (
-                    self.sends,
-                    self.subscriptions,
-                    self.transactions,
-                    self.input_len,
-                ) = Default::default();
-            }
+            (Event::Ended, _) => self.on_session_ended(),
             (Event::CloseAnswerDue, State::Ended(receipt)) => {
-                receipt
-                    .take()
-                    .into_iter()
-                    .for_each(|receipt| self.send_receipt(&receipt));
+                if let Some(receipt) = receipt.take() {
+                    self.send_receipt(&receipt);
+                }
                 // Unlike AMQP's clients, STOMP's may wait for the socket's end.
                 self.session.end(End::AfterOutput);
             }
@@ -463,24 +499,19 @@ impl Connection {
             (Event::Deliver(_, parcel), _) => self.deliver(parcel),
             (Event::ConfirmsDue(_), _) => self.on_confirms(),
             (Event::Answered(_, Ok(answer)), _) => {
-                self.declared = if let Answer::Queue { name, .. } = answer {
-                    Some(name)
-                } else {
-                    None
+                self.declared_queue = match answer {
+                    Answer::Queue { name, .. } => Some(name),
+                    _ => None,
                 };
-                self.end_wait(Awaits::Answer);
+                self.end_wait(Wait::Answer);
             }
             (Event::Answered(_, Err(refusal)), _) => return Err(refusal.into()),
-            (Event::Decided, _) => self.end_wait(Awaits::Decision),
+            (Event::Decided, _) => self.end_wait(Wait::Decision),
             (Event::Review, _) => self.review_bindings()?,
             (Event::ConsumerEnded(_, _, tag, refusal), _) => {
-                self.on_consumer_ended(&tag, refusal)?
+                self.on_consumer_ended(&tag, refusal)?;
             }
-            (Event::HeartbeatDue, _) => {
-                let writer = self.writer();
-                writer.begin(self.session.output_mut().buffer(), &[], 1);
-                self.session.output_mut().put_slice(b"\n");
-            }
+            (Event::HeartbeatDue, _) => self.send_heartbeat(),
             (Event::Silent, _) => {
                 return Err(Fault::closing(
                     "Missed heart-beats",
@@ -492,20 +523,48 @@ impl Connection {
         Ok(())
     }
 
-    fn end_wait(&mut self, over: Awaits) {
-        self.awaits.take_if(|awaits| *awaits == over);
+    /// Releases everything that the connection holds for the client.
+    fn on_session_ended(&mut self) {
+        // `State::Connecting` stays, because the refusal of a login arrives after this event.
+        if matches!(self.state, State::New | State::Connected) {
+            self.state = State::Ended(None);
+        }
+
+        self.tasks = VecDeque::new();
+        self.tasks_bytes = 0;
+        self.first_frames_deadline_ms = None;
+        self.decoder = Decoder::default();
+        self.sends = Sends::default();
+        self.subscriptions = Subscriptions::default();
+        self.transactions = Transactions::default();
+        self.input_len = 0;
     }
 
-    fn writer(&self) -> Writer {
-        let framing = self.session.upgrade().map(|upgrade| upgrade.framing);
-        Writer {
-            framing,
-            is_binary: self.settings.websocket_binary,
+    /// Lets the first task go on, if `wait` is what it waits for.
+    fn end_wait(&mut self, wait: Wait) {
+        if self.wait == Some(wait) {
+            self.wait = None;
+        }
+    }
+
+    fn frame_writer(&self) -> FrameWriter {
+        FrameWriter {
+            websocket_framing: self.session.upgrade().map(|upgrade| upgrade.framing),
+            is_always_binary: self.settings.websocket_binary,
         }
     }
 
     fn send(&mut self, head: Head, body: Bytes) {
-        self.writer().put(self.session.output_mut(), head, body);
+        self.frame_writer()
+            .put(self.session.output_mut(), head, body);
+    }
+
+    fn send_heartbeat(&mut self) {
+        const HEARTBEAT: &[u8] = b"\n";
+
+        let writer = self.frame_writer();
+        writer.put_websocket_header(self.session.output_mut().buffer(), &[], HEARTBEAT.len());
+        self.session.output_mut().put_slice(HEARTBEAT);
     }
 
     fn send_receipt(&mut self, receipt: &str) {
@@ -515,74 +574,91 @@ impl Connection {
         );
     }
 
-    /// Sends an ERROR, for the frame with this `receipt` or else for the one that is being
-    /// performed.
-    fn fail(&mut self, fault: &Fault, receipt: Option<&str>) {
+    /// Sends an ERROR, and closes the connection if the fault calls for that. The ERROR names the
+    /// given `receipt`, or else that of the last queued task.
+    fn send_error(&mut self, fault: &Fault, receipt: Option<&str>) {
         self.session.add_work(ERROR_STEPS);
-        let receipt = receipt.or_else(|| self.tasks.back()?.receipt.as_deref());
+
         let mut head = Head::new("ERROR").with("message", &fault.message);
-        receipt
-            .iter()
-            .for_each(|receipt| head.add("receipt-id", receipt));
-        fault
-            .subscription
-            .iter()
-            .for_each(|id| head.add("subscription", id));
-        let head = head
-            .with("content-type", "text/plain")
-            .with("version", VERSIONS.join(","));
-        self.send(head, fault.text.replace('\0', "\u{fffd}").into());
-        // A client that does not read would have its errors pile up.
-        if !fault.closes && self.session.requests_max() > 0 {
-            return;
+        if let Some(receipt) = receipt.or_else(|| self.tasks.back()?.receipt.as_deref()) {
+            head.add("receipt-id", receipt);
         }
+        if let Some(id) = &fault.subscription {
+            head.add("subscription", id);
+        }
+        head.add("content-type", "text/plain");
+        head.add("version", VERSIONS.join(","));
+        self.send(head, fault.text.replace('\0', "\u{fffd}").into());
+
+        // A client that does not read is disconnected for any fault, or its errors would pile up.
+        let stays_open =
+            fault.severity == Severity::FrameRefused && self.session.requests_max() > 0;
+        if !stays_open {
+            self.close_after_error(fault);
+        }
+    }
+
+    /// Logs the fault whose ERROR was just sent, and ends the session.
+    fn close_after_error(&mut self, fault: &Fault) {
         let peer = self.session.endpoints().peer;
         let error = &*fault.message;
         let reason = &fault.text;
-        match error {
-            "connection_forced" | subscribe::CANCELLED => {
-                tracing::info!(%peer, ?reason, "a STOMP connection is closed")
-            }
-            _ => tracing::warn!(%peer, error, ?reason, "a STOMP connection has failed"),
+        if fault.severity == Severity::ClosedByBroker {
+            tracing::info!(%peer, ?reason, "a STOMP connection is closed");
+        } else {
+            tracing::warn!(%peer, error, ?reason, "a STOMP connection has failed");
         }
+
         // Closing a socket with unread input resets it, and the client may then miss the ERROR.
-        let may_send_on = matches!(self.state, State::New) && error == "Bad frame";
-        self.state = State::Ended(None);
-        self.session.end(if may_send_on {
+        let may_have_unread_input =
+            matches!(self.state, State::New) && fault.severity == Severity::Undecodable;
+        let end = if may_have_unread_input {
             End::Refuse
         } else {
             End::AfterOutput
-        });
+        };
+        self.state = State::Ended(None);
+        self.session.end(end);
     }
 }
 
-/// Puts frames into the output, each as one message if the client has a WebSocket.
+/// Estimates the memory that the task of this frame takes.
+fn estimate_task_bytes(frame: &Frame) -> usize {
+    let headers_bytes: usize = frame
+        .headers()
+        .map(|(name, value)| HEADER_BYTES + name.len() + 2 * value.len())
+        .sum();
+    TASK_BYTES + headers_bytes + frame.body.len()
+}
+
+/// Puts frames into the output, each as one WebSocket message if the client uses a WebSocket.
 #[derive(Clone, Copy)]
-struct Writer {
-    framing: Option<Framing>,
-    is_binary: bool,
+struct FrameWriter {
+    /// Writes the header of a WebSocket message. `None` on a plain socket.
+    websocket_framing: Option<Framing>,
+    /// Whether frames that are UTF-8 are sent as binary WebSocket messages too.
+    is_always_binary: bool,
 }
 
-impl Writer {
+impl FrameWriter {
     fn put(self, out: &mut Output, head: Head, body: Bytes) {
-        head.put(body.clone(), out, |buffer, len| {
-            self.begin(buffer, &body, len)
+        head.put(body.clone(), out, |buffer, frame_len| {
+            self.put_websocket_header(buffer, &body, frame_len);
         });
     }
 
-    /// A browser closes a WebSocket whose text is not UTF-8.
-    fn begin(self, buffer: &mut BytesMut, body: &[u8], len: usize) {
-        if let Some(framing) = self.framing {
-            let is_text = !self.is_binary && str::from_utf8(body).is_ok();
-            framing(
-                buffer,
-                if is_text {
-                    Payload::Text
-                } else {
-                    Payload::Binary
-                },
-                len,
-            );
-        }
+    /// Begins the WebSocket message for a frame with this body. Does nothing on a plain socket.
+    fn put_websocket_header(self, buffer: &mut BytesMut, body: &[u8], frame_len: usize) {
+        let Some(framing) = self.websocket_framing else {
+            return;
+        };
+        // A browser closes a WebSocket whose text is not UTF-8.
+        let is_text = !self.is_always_binary && str::from_utf8(body).is_ok();
+        let payload = if is_text {
+            Payload::Text
+        } else {
+            Payload::Binary
+        };
+        framing(buffer, payload, frame_len);
     }
 }

@@ -10,6 +10,7 @@ use crate::settings::Settings;
 
 pub(crate) const TEMP_QUEUE: &str = "/temp-queue/";
 pub(crate) const REPLY_QUEUE: &str = "/reply-queue/";
+/// The prefixes with which a destination may begin.
 const PREFIXES: [&str; 6] = [
     "/temp-queue",
     "/exchange",
@@ -19,109 +20,159 @@ const PREFIXES: [&str; 6] = [
     REPLY_QUEUE,
 ];
 
-/// What is percent-encoded in a message's destination, beside all that is not ASCII.
+/// The ASCII characters that are percent-encoded in a key if slashes are kept. Characters that are
+/// not ASCII are always encoded.
 const ENCODED_BUT_SLASH: &AsciiSet = &CONTROLS.add(b'%');
+/// The ASCII characters that are percent-encoded in the names in a MESSAGE's destination.
 const ENCODED: &AsciiSet = &ENCODED_BUT_SLASH.add(b'/');
 
+/// A parsed `destination` header: where a SEND publishes, or what a SUBSCRIBE consumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Destination {
     pub(crate) kind: Kind,
-    /// Empty for a queue, whose name is the key.
+    /// The exchange's name. For a queue it is empty, which is the default exchange.
     pub(crate) exchange: ShortStr,
+    /// The routing key or binding key. For a queue it is the queue's name.
     pub(crate) key: ShortStr,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A queue that is declared when it is used.
+    /// `/queue/NAME`: a queue that is declared when it is used.
     Queue,
-    /// A queue that others declare.
+    /// `/amq/queue/NAME` or `/reply-queue/NAME`: a queue that must have been declared already.
     ExistingQueue,
+    /// `/topic/KEY`: a key of the configured topic exchange.
     Topic,
+    /// `/exchange/NAME/KEY`: a key of any exchange.
     Exchange,
 }
 
 impl Destination {
+    /// Parses a `destination` header. A text without any slash is the name of a queue.
     pub(crate) fn parse(text: &str, settings: &Settings) -> Result<Self, Fault> {
-        let invalid =
-            |why: &str| Fault::of_frame("Invalid destination", format!("'{text:.300}' {why}"));
-        let short = |part: &str| {
-            ShortStr::new(part).map_err(|_| invalid("has a name of more than 255 bytes"))
-        };
-        let decode = |part: &str| match part {
-            _ if part.contains('/') && !settings.keep_slashes => {
-                Err(invalid("has a slash in a name: write it as %2F"))
+        let destination = Self::split(text, settings)?;
+        let Self {
+            kind,
+            exchange,
+            key,
+        } = &destination;
+        match kind {
+            Kind::Exchange if exchange.is_empty() => Err(invalid(text, "names no exchange")),
+            Kind::Queue | Kind::ExistingQueue | Kind::Topic if key.is_empty() => {
+                Err(invalid(text, "lacks a name"))
             }
-            _ if part.contains('%') => short(&part.replace("%2F", "/")),
-            _ => short(part),
-        };
-        let below = |prefix: &str| match text.strip_prefix(prefix)? {
-            "" => Some(""),
-            rest => rest.strip_prefix('/'),
-        };
-        let (kind, exchange, key) = if let Some(name) = below("/queue") {
-            (Kind::Queue, ShortStr::empty(), decode(name)?)
-        } else if let Some(key) = below("/topic") {
-            (Kind::Topic, short(&settings.topic_exchange)?, decode(key)?)
-        } else if let Some(rest) = below("/exchange") {
-            let (exchange, key) = rest.split_once('/').unwrap_or((rest, ""));
-            (Kind::Exchange, decode(exchange)?, decode(key)?)
-        } else if let Some(name) = below("/amq/queue") {
-            (Kind::ExistingQueue, ShortStr::empty(), decode(name)?)
+            // A declaration would drop the line break from the name.
+            Kind::Queue if key.contains(['\r', '\n']) => Err(invalid(text, "has a line break")),
+            _ => Ok(destination),
+        }
+    }
+
+    /// Splits a destination into its kind and its names, which may still be empty.
+    fn split(text: &str, settings: &Settings) -> Result<Self, Fault> {
+        let decode = |name| decode_name(name, text, settings);
+
+        if let Some(name) = path_below(text, "/queue") {
+            Ok(Self::queue(Kind::Queue, decode(name)?))
+        } else if let Some(key) = path_below(text, "/topic") {
+            Ok(Self {
+                kind: Kind::Topic,
+                exchange: short_name(&settings.topic_exchange, text)?,
+                key: decode(key)?,
+            })
+        } else if let Some(path) = path_below(text, "/exchange") {
+            let (exchange, key) = path.split_once('/').unwrap_or((path, ""));
+            Ok(Self {
+                kind: Kind::Exchange,
+                exchange: decode(exchange)?,
+                key: decode(key)?,
+            })
+        } else if let Some(name) = path_below(text, "/amq/queue") {
+            Ok(Self::queue(Kind::ExistingQueue, decode(name)?))
         } else if let Some(name) = text.strip_prefix(REPLY_QUEUE) {
-            (Kind::ExistingQueue, ShortStr::empty(), short(name)?)
-        } else if below("/temp-queue").is_some() {
-            return Err(invalid("can only be named in reply-to"));
+            Ok(Self::queue(Kind::ExistingQueue, short_name(name, text)?))
+        } else if path_below(text, "/temp-queue").is_some() {
+            Err(invalid(text, "can only be named in reply-to"))
         } else if !text.contains('/') {
-            (Kind::Queue, ShortStr::empty(), decode(text)?)
+            Ok(Self::queue(Kind::Queue, decode(text)?))
         } else {
-            let text = format!(
+            let details = format!(
                 "'{text:.300}' is not a valid destination. It must begin with {}",
                 PREFIXES.join(", ")
             );
-            return Err(Fault::of_frame("Unknown destination", text));
-        };
-        match kind {
-            Kind::Exchange if exchange.is_empty() => Err(invalid("names no exchange")),
-            Kind::Queue | Kind::ExistingQueue | Kind::Topic if key.is_empty() => {
-                Err(invalid("lacks a name"))
-            }
-            // A declaration would drop it from the name.
-            Kind::Queue if key.contains(['\r', '\n']) => Err(invalid("has a line break")),
-            _ => Ok(Self {
-                kind,
-                exchange,
-                key,
-            }),
+            Err(Fault::non_closing("Unknown destination", details))
+        }
+    }
+
+    fn queue(kind: Kind, name: ShortStr) -> Self {
+        Self {
+            kind,
+            exchange: ShortStr::empty(),
+            key: name,
         }
     }
 }
 
-/// The destination of a message that was published to this exchange with this key.
+/// What follows `prefix` and a slash in `destination`; empty if the destination is just the prefix.
+fn path_below<'a>(destination: &'a str, prefix: &str) -> Option<&'a str> {
+    match destination.strip_prefix(prefix)? {
+        "" => Some(""),
+        path => path.strip_prefix('/'),
+    }
+}
+
+/// Decodes a name or key that is part of `destination`. The only escape is `%2F`, for a slash.
+fn decode_name(name: &str, destination: &str, settings: &Settings) -> Result<ShortStr, Fault> {
+    if name.contains('/') && !settings.keep_slashes {
+        return Err(invalid(
+            destination,
+            "has a slash in a name: write it as %2F",
+        ));
+    }
+    if name.contains('%') {
+        short_name(&name.replace("%2F", "/"), destination)
+    } else {
+        short_name(name, destination)
+    }
+}
+
+/// Checks that a name which is part of `destination` fits into an AMQP short string.
+fn short_name(name: &str, destination: &str) -> Result<ShortStr, Fault> {
+    ShortStr::new(name).map_err(|_| invalid(destination, "has a name of more than 255 bytes"))
+}
+
+fn invalid(destination: &str, reason: &str) -> Fault {
+    Fault::non_closing(
+        "Invalid destination",
+        format!("'{destination:.300}' {reason}"),
+    )
+}
+
+/// The `destination` header for a message that was published to this exchange with this key.
 pub(crate) fn of_message(exchange: &[u8], key: &[u8], settings: &Settings) -> impl fmt::Display {
     fmt::from_fn(move |out| {
-        let shown = percent_encode(
-            key,
-            if settings.keep_slashes {
-                ENCODED_BUT_SLASH
-            } else {
-                ENCODED
-            },
-        );
-        match exchange {
-            [] => write!(out, "/queue/{shown}"),
-            _ if exchange == settings.topic_exchange.as_bytes() => write!(out, "/topic/{shown}"),
-            _ if key.is_empty() => write!(out, "/exchange/{}", percent_encode(exchange, ENCODED)),
-            _ => write!(
-                out,
-                "/exchange/{}/{shown}",
-                percent_encode(exchange, ENCODED)
-            ),
+        let encoded_in_key = if settings.keep_slashes {
+            ENCODED_BUT_SLASH
+        } else {
+            ENCODED
+        };
+        let encoded_key = percent_encode(key, encoded_in_key);
+        let encoded_exchange = percent_encode(exchange, ENCODED);
+
+        if exchange.is_empty() {
+            write!(out, "/queue/{encoded_key}")
+        } else if exchange == settings.topic_exchange.as_bytes() {
+            write!(out, "/topic/{encoded_key}")
+        } else if key.is_empty() {
+            write!(out, "/exchange/{encoded_exchange}")
+        } else {
+            write!(out, "/exchange/{encoded_exchange}/{encoded_key}")
         }
     })
 }
 
-/// What has to precede a message's reply-to property to make it a destination.
+/// The prefix that turns a message's reply-to property into a destination. It is empty if the
+/// property is a destination already.
 pub(crate) fn reply_prefix(reply_to: &str) -> &'static str {
     if PREFIXES.iter().any(|prefix| reply_to.starts_with(prefix)) {
         ""

@@ -2,83 +2,106 @@
 
 use std::borrow::Cow;
 
-use warren_codec::amqp091;
+use warren_codec::amqp091::{self, ReplyCode};
 use warren_session::session::Refusal;
 
+/// An error that is reported to the client in an ERROR frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Fault {
-    /// The header `message`.
+    /// The ERROR's header `message`: a short summary.
     pub(crate) message: Cow<'static, str>,
-    /// The body.
+    /// The ERROR's body: the details.
     pub(crate) text: String,
-    /// The id of the subscription that has ended.
+    /// The id of the subscription that has ended, if the error is about one.
     pub(crate) subscription: Option<String>,
-    pub(crate) closes: bool,
+    pub(crate) severity: Severity,
+}
+
+/// What a [`Fault`] means for the connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Severity {
+    /// Only one frame is refused, and the connection stays open.
+    FrameRefused,
+    /// The connection is closed because of an error.
+    Fatal,
+    /// The connection is closed because the input cannot be split into frames.
+    Undecodable,
+    /// The connection is closed for an ordinary reason, such as a shutdown or the deletion of a
+    /// subscription's queue. The log has no warning for it.
+    ClosedByBroker,
 }
 
 impl Fault {
-    /// A mistake in one frame. The standard would close the connection, but Spring sends for all
-    /// its users on one.
-    pub(crate) fn of_frame(message: &'static str, text: impl Into<String>) -> Self {
+    /// A mistake in one frame, after which the connection stays open. The standard would close it,
+    /// but Spring sends the frames of all its users on one connection.
+    pub(crate) fn non_closing(message: &'static str, text: impl Into<String>) -> Self {
         Self {
             message: message.into(),
             text: text.into(),
             subscription: None,
-            closes: false,
+            severity: Severity::FrameRefused,
         }
     }
 
+    /// An error that closes the connection.
     pub(crate) fn closing(message: &'static str, text: impl Into<String>) -> Self {
         Self {
-            closes: true,
-            ..Self::of_frame(message, text)
+            severity: Severity::Fatal,
+            ..Self::non_closing(message, text)
         }
     }
 
+    /// Refuses a frame because of its header `name`. `expected` completes "the header must be".
     pub(crate) fn invalid_header(name: &str, expected: &str) -> Self {
-        Self::of_frame(
+        Self::non_closing(
             "Invalid header",
             format!("the header '{name:.100}' must be {expected}"),
         )
     }
 
-    pub(crate) fn missing(message: &'static str, command: &str, name: &str) -> Self {
-        Self::of_frame(message, format!("{command} must have the header '{name}'"))
+    /// Refuses a frame with this `command` because it lacks the header `name`.
+    pub(crate) fn missing_header(message: &'static str, command: &str, name: &str) -> Self {
+        Self::non_closing(message, format!("{command} must have the header '{name}'"))
     }
 }
 
-/// What would close an AMQP channel closes the connection, with the name of AMQP's code and its
-/// reply text.
+/// A refusal by the session closes the connection. The ERROR has the name of the reply code that
+/// an AMQP 0-9-1 client would get, and its reply text.
 impl From<Refusal> for Fault {
     fn from(refusal: Refusal) -> Self {
         let fault = amqp091::Fault::from(refusal);
+        let severity = if fault.code == ReplyCode::ConnectionForced {
+            Severity::ClosedByBroker
+        } else {
+            Severity::Fatal
+        };
         Self {
             message: fault.code.name().to_lowercase().into(),
-            ..Self::closing("", fault.to_string())
+            text: fault.to_string(),
+            subscription: None,
+            severity,
         }
     }
 }
 
-/// Reads a header that may be absent.
-pub(crate) fn parsed<T: std::str::FromStr>(
+/// Parses the value of the optional header `name`. `expected` describes valid values in the error.
+pub(crate) fn parse_header<T: std::str::FromStr>(
     name: &str,
     value: Option<&str>,
     expected: &str,
 ) -> Result<Option<T>, Fault> {
-    value
-        .map(|value| {
-            value
-                .parse()
-                .map_err(|_| Fault::invalid_header(name, expected))
-        })
-        .transpose()
+    let Some(value) = value else {
+        return Ok(None);
+    };
+    match value.parse() {
+        Ok(value) => Ok(Some(value)),
+        Err(_) => Err(Fault::invalid_header(name, expected)),
+    }
 }
 
-/// Reads a boolean header that may be absent. Python's clients write `True`.
-pub(crate) fn flag(name: &str, value: Option<&str>) -> Result<Option<bool>, Fault> {
-    parsed(
-        name,
-        value.map(str::to_lowercase).as_deref(),
-        "true or false",
-    )
+/// Parses the value of the optional boolean header `name`. Case is ignored, because Python's
+/// clients write `True`.
+pub(crate) fn parse_flag(name: &str, value: Option<&str>) -> Result<Option<bool>, Fault> {
+    let lowercase = value.map(str::to_lowercase);
+    parse_header(name, lowercase.as_deref(), "true or false")
 }

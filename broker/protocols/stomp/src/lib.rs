@@ -29,7 +29,7 @@ pub const DESCRIPTOR: Descriptor = Descriptor {
     ports: Some(Ports {
         section: (options::SECTION, || Box::<options::Stomp>::default()),
         names: &NAMES,
-        limits,
+        limits: adapt_limits,
     }),
     commands: listing::commands,
     verbs: listing::VERBS,
@@ -62,11 +62,12 @@ pub const OFFER: Offer = Offer {
     start: |session| Box::new(Connection::new(session)),
 };
 
-fn limits(config: &Config, limits: &mut Limits) -> usize {
-    let own: &options::Stomp = config.protocols.get();
-    limits.protocol = Some(Arc::new(own.protocol.clone()));
-    limits.handshake_timeout_ms = own.login_timeout_ms;
+/// Adapts AMQP's session limits to STOMP, and returns the maximum number of STOMP connections.
+fn adapt_limits(config: &Config, limits: &mut Limits) -> usize {
+    let options: &options::Stomp = config.protocols.get();
+    limits.protocol = Some(Arc::new(options.protocol.clone()));
+    limits.handshake_timeout_ms = options.login_timeout_ms;
     limits.mechanisms = Mechanism::ALL.to_vec();
-    limits.anonymous = own.anonymous(config);
-    own.connections_max
+    limits.anonymous = options.anonymous_credentials(config);
+    options.connections_max
 }

@@ -12,67 +12,58 @@ use warren_session::session::describe::ConnectionInfo;
 use crate::connection::session_name;
 
 const NAME: &str = "list_stomp_connections";
-/// Beside [`listed::CONNECTIONS`].
+/// The columns that STOMP connections have in addition to [`listed::CONNECTIONS`].
 const COLUMNS: &str = "session_id conn_name connection_state version auth_login ssl_login_name";
 
 pub(crate) const VERBS: &[Verb] = &[Verb {
     name: NAME,
     signature: None,
-    handle: |admin, _| Box::pin(list(admin)),
+    handle: |admin, _| Box::pin(list_connections(admin)),
 }];
 
+/// The commands that STOMP adds to the command line.
 pub(crate) fn commands() -> Vec<Command> {
-    let all = || {
-        [COLUMNS, listed::CONNECTIONS]
-            .into_iter()
-            .flat_map(names)
-            .collect()
-    };
-    let command = command(
-        NAME,
-        "STOMP connections of all nodes [default columns: session_id conn_name]",
-    );
-    vec![
-        command
-            .columns("session_id conn_name", all)
-            .global()
-            .banner("Listing STOMP connections ..."),
-    ]
+    let about = "STOMP connections of all nodes [default columns: session_id conn_name]";
+    let list = command(NAME, about)
+        .columns("session_id conn_name", all_columns)
+        .global()
+        .banner("Listing STOMP connections ...");
+    vec![list]
 }
 
-async fn list(admin: &Admin) -> Rows {
-    let mut all = admin.reachable_connections(false).await;
-    all.retain(|connection| connection.protocol_title.contains("STOMP"));
-    let row = |connection: ConnectionInfo| {
-        let version = connection
-            .protocol_title
-            .rsplit(' ')
-            .next()
-            .unwrap_or_default()
-            .to_owned();
-        let ConnectionInfo {
-            peer,
-            local,
-            connected_at_ms,
-            ..
-        } = connection;
-        let session_id = session_name(Endpoints {
-            peer,
-            local,
-            connected_at_ms,
-        });
-        let is_certified = connection.auth_mechanism == "EXTERNAL";
-        let mut row = admin.connection_row(connection);
-        row["session_id"] = session_id.into();
-        row["version"] = version.into();
-        (row["conn_name"], row["connection_state"]) = (row["name"].clone(), row["state"].clone());
-        row["auth_login"] = row["user"].clone();
-        row["ssl_login_name"] = if is_certified {
-            row["user"].clone()
-        } else {
-            "none".into()
-        };
-        row.to_string()
+fn all_columns() -> Vec<String> {
+    [names(COLUMNS), names(listed::CONNECTIONS)].concat()
+}
+
+/// Lists the STOMP connections of all reachable nodes.
+async fn list_connections(admin: &Admin) -> Rows {
+    let mut connections = admin.reachable_connections(false).await;
+    connections.retain(|connection| connection.protocol_title.contains("STOMP"));
+    Ok(map_in_turns(connections, |connection| connection_row(admin, connection)).await)
+}
+
+/// One connection as a JSON row, with the extra columns of RabbitMQ's STOMP plugin.
+fn connection_row(admin: &Admin, connection: ConnectionInfo) -> String {
+    // The title is, for example, "STOMP 1.2".
+    let version = connection.protocol_title.rsplit(' ').next();
+    let version = version.unwrap_or_default().to_owned();
+    let session_id = session_name(Endpoints {
+        peer: connection.peer,
+        local: connection.local,
+        connected_at_ms: connection.connected_at_ms,
+    });
+    let has_certificate_login = connection.auth_mechanism == "EXTERNAL";
+
+    let mut row = admin.connection_row(connection);
+    row["session_id"] = session_id.into();
+    row["version"] = version.into();
+    row["conn_name"] = row["name"].clone();
+    row["connection_state"] = row["state"].clone();
+    row["auth_login"] = row["user"].clone();
+    row["ssl_login_name"] = if has_certificate_login {
+        row["user"].clone()
+    } else {
+        "none".into()
     };
-    Ok(map_in_turns(all, row).await)
+    row.to_string()
 }

@@ -4,12 +4,15 @@ use warren_model::types::{Properties, ShortStr, Table, Value};
 
 use crate::codec::{Frame, Head};
 use crate::destination::reply_prefix;
-use crate::fault::{Fault, flag, parsed};
+use crate::fault::{Fault, parse_flag, parse_header};
 
+/// The `delivery_mode` of a transient message.
+const TRANSIENT: u8 = 1;
 /// The `delivery_mode` of a persistent message.
 const PERSISTENT: u8 = 2;
 
-/// The headers of MESSAGE that only the broker may write. It has checked `user-id`.
+/// The headers of MESSAGE that a message's own headers must not supply. `user-id` is among them
+/// because the broker has only verified the property of that name.
 const RESERVED: [&str; 7] = [
     "subscription",
     "destination",
@@ -20,12 +23,13 @@ const RESERVED: [&str; 7] = [
     "user-id",
 ];
 
-/// The properties of a SEND.
+/// Converts the headers of a SEND to message properties. Those that stand for no property become
+/// the message's headers.
 pub(crate) fn properties(frame: &Frame) -> Result<Properties, Fault> {
     let mut properties = Properties::default();
     let mut headers = Vec::new();
     for (name, value) in frame.headers() {
-        let short = || {
+        let short_value = || {
             ShortStr::new(value)
                 .map(Some)
                 .map_err(|_| Fault::invalid_header(name, "at most 255 bytes long"))
@@ -33,29 +37,32 @@ pub(crate) fn properties(frame: &Frame) -> Result<Properties, Fault> {
         match name {
             "destination" => {}
             "message-id" => {
-                return Err(Fault::of_frame(
+                return Err(Fault::non_closing(
                     "Invalid header",
                     "'message-id' is not allowed on 'SEND'",
                 ));
             }
-            "content-type" => properties.content_type = short()?,
-            "content-encoding" => properties.content_encoding = short()?,
-            "correlation-id" => properties.correlation_id = short()?,
-            "reply-to" => properties.reply_to = short()?,
-            "expiration" => properties.expiration = short()?,
-            "amqp-message-id" => properties.message_id = short()?,
-            "type" => properties.kind = short()?,
-            "user-id" => properties.user_id = short()?,
-            "app-id" => properties.app_id = short()?,
+            "content-type" => properties.content_type = short_value()?,
+            "content-encoding" => properties.content_encoding = short_value()?,
+            "correlation-id" => properties.correlation_id = short_value()?,
+            "reply-to" => properties.reply_to = short_value()?,
+            "expiration" => properties.expiration = short_value()?,
+            "amqp-message-id" => properties.message_id = short_value()?,
+            "type" => properties.kind = short_value()?,
+            "user-id" => properties.user_id = short_value()?,
+            "app-id" => properties.app_id = short_value()?,
             "priority" => {
-                properties.priority = parsed(name, Some(value), "a number from 0 to 255")?
+                properties.priority = parse_header(name, Some(value), "a number from 0 to 255")?
             }
-            "timestamp" => properties.timestamp = parsed(name, Some(value), "a whole number")?,
-            // As a MESSAGE has it.
-            "persistent" if value == "1" => properties.delivery_mode = Some(1),
+            "timestamp" => {
+                properties.timestamp = parse_header(name, Some(value), "a whole number")?
+            }
+            // A MESSAGE shows a transient message in this way, and clients forward its headers.
+            "persistent" if value == "1" => properties.delivery_mode = Some(TRANSIENT),
             "persistent" => {
-                properties.delivery_mode =
-                    (flag(name, Some(value))? == Some(true)).then_some(PERSISTENT)
+                if parse_flag(name, Some(value))? == Some(true) {
+                    properties.delivery_mode = Some(PERSISTENT);
+                }
             }
             _ => {
                 let key = ShortStr::new(name)
@@ -83,40 +90,56 @@ pub(crate) fn add_properties(head: &mut Head, properties: &Properties) {
         ("user-id", &properties.user_id),
         ("app-id", &properties.app_id),
     ];
-    let mut written = Vec::new();
+    let mut written_names = Vec::new();
     let mut add = |name, value: &dyn std::fmt::Display| {
         head.add(name, value);
-        written.push(name);
+        written_names.push(name);
     };
-    texts
-        .into_iter()
-        .for_each(|(name, value)| value.iter().for_each(|value| add(name, value)));
-    properties
-        .reply_to
-        .iter()
-        .for_each(|to| add("reply-to", &format_args!("{}{to}", reply_prefix(to))));
-    properties
-        .priority
-        .iter()
-        .for_each(|priority| add("priority", priority));
-    properties
-        .timestamp
-        .iter()
-        .for_each(|timestamp| add("timestamp", timestamp));
-    properties
-        .delivery_mode
-        .iter()
-        .for_each(|mode| add("persistent", if *mode == PERSISTENT { &true } else { mode }));
 
-    for (name, value) in properties.headers.iter().flat_map(Table::iter) {
-        match (name.as_str(), value) {
-            (name, _) if RESERVED.contains(&name) || written.contains(&name) => {}
-            (name, Value::LongStr(text)) => head.add(name, String::from_utf8_lossy(text)),
-            (name, Value::Bool(value)) => head.add(name, value),
-            (name, other) => other
-                .as_i64()
-                .into_iter()
-                .for_each(|number| head.add(name, number)),
+    for (name, value) in texts {
+        if let Some(value) = value {
+            add(name, value);
+        }
+    }
+    if let Some(reply_to) = &properties.reply_to {
+        add(
+            "reply-to",
+            &format_args!("{}{reply_to}", reply_prefix(reply_to)),
+        );
+    }
+    if let Some(priority) = &properties.priority {
+        add("priority", priority);
+    }
+    if let Some(timestamp) = &properties.timestamp {
+        add("timestamp", timestamp);
+    }
+    match properties.delivery_mode {
+        Some(PERSISTENT) => add("persistent", &true),
+        Some(mode) => add("persistent", &mode),
+        None => {}
+    }
+
+    if let Some(headers) = &properties.headers {
+        add_headers(head, headers, &written_names);
+    }
+}
+
+/// Adds a message's headers that are strings, integers or booleans to its MESSAGE. Skips reserved
+/// names, and the `written_names` that its properties have used.
+fn add_headers(head: &mut Head, headers: &Table, written_names: &[&str]) {
+    for (name, value) in headers.iter() {
+        let name = name.as_str();
+        if RESERVED.contains(&name) || written_names.contains(&name) {
+            continue;
+        }
+        match value {
+            Value::LongStr(text) => head.add(name, String::from_utf8_lossy(text)),
+            Value::Bool(value) => head.add(name, value),
+            other => {
+                if let Some(number) = other.as_i64() {
+                    head.add(name, number);
+                }
+            }
         }
     }
 }

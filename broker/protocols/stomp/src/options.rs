@@ -69,14 +69,18 @@ fn protocol() -> Vec<Opt<Settings>> {
 }
 
 impl Stomp {
-    /// The login of a client that gives none.
-    pub(crate) fn anonymous(&self, config: &Config) -> Option<PlainCredentials> {
-        let password = self.default_pass.reveal().to_owned().into();
-        match self.default_user.clone() {
-            _ if !self.allow_anonymous => None,
-            user if user.is_empty() => config.users.anonymous(),
-            user => Some(PlainCredentials { user, password }),
+    /// The credentials for a client that sends no login. `None` if such clients are refused.
+    pub(crate) fn anonymous_credentials(&self, config: &Config) -> Option<PlainCredentials> {
+        if !self.allow_anonymous {
+            return None;
         }
+        if self.default_user.is_empty() {
+            return config.users.anonymous();
+        }
+        Some(PlainCredentials {
+            user: self.default_user.clone(),
+            password: self.default_pass.reveal().to_owned().into(),
+        })
     }
 }
 
@@ -96,30 +100,21 @@ impl Section for Stomp {
             "web_stomp/ssl",
             "web_stomp/tls",
         ];
-        let on_web = |listener| web.serve(listener, &["v12.stomp", "v11.stomp", "v10.stomp"], true);
+        let tls_names = &["stomp/ssl", "stomps", "stomp/tls"];
+        let subprotocols = &["v12.stomp", "v11.stomp", "v10.stomp"];
+
+        let plain = Listener::new(serves, &["stomp"], "STOMP", &self.listen);
+        let tls = Listener::new(serves, tls_names, "STOMP over TLS", &self.tls_listen);
+        let web_plain = Listener::new(serves, web_names, "STOMP over WebSockets", &web.listen);
+        let web_tls_title = "STOMP over WebSockets with TLS";
+        let web_tls = Listener::new(serves, web_tls_names, web_tls_title, &web.tls_listen);
         vec![
-            Listener::new(serves, &["stomp"], "STOMP", &self.listen).proxy(self.proxy_protocol),
-            Listener::new(
-                serves,
-                &["stomp/ssl", "stomps", "stomp/tls"],
-                "STOMP over TLS",
-                &self.tls_listen,
-            )
-            .proxy(self.proxy_protocol)
-            .tls("tls.", config.tls.settings.clone()),
-            on_web(Listener::new(
-                serves,
-                web_names,
-                "STOMP over WebSockets",
-                &web.listen,
-            )),
-            on_web(Listener::new(
-                serves,
-                web_tls_names,
-                "STOMP over WebSockets with TLS",
-                &web.tls_listen,
-            ))
-            .tls("stomp.websocket_tls_", config.tls.for_https(&web.tls)),
+            plain.proxy(self.proxy_protocol),
+            tls.proxy(self.proxy_protocol)
+                .tls("tls.", config.tls.settings.clone()),
+            web.serve(web_plain, subprotocols, true),
+            web.serve(web_tls, subprotocols, true)
+                .tls("stomp.websocket_tls_", config.tls.for_https(&web.tls)),
         ]
     }
 

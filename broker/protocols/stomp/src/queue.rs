@@ -9,18 +9,20 @@ use warren_session::session::topology::NewQueue;
 
 use crate::codec::Frame;
 use crate::destination::Kind;
-use crate::fault::{Fault, flag, parsed};
+use crate::fault::{Fault, parse_flag, parse_header};
 
+/// How the name of a queue begins that is declared for a subscription to a topic or an exchange.
 pub(crate) const SUBSCRIPTION_PREFIX: &str = "stomp-subscription-";
 
-/// The headers that become a queue's arguments.
-const TEXTS: [&str; 4] = [
+/// The headers that become string arguments of a queue.
+const STRING_ARGUMENTS: [&str; 4] = [
     "x-queue-type",
     "x-dead-letter-exchange",
     "x-dead-letter-routing-key",
     "x-max-age",
 ];
-const NUMBERS: [&str; 7] = [
+/// The headers that become integer arguments of a queue.
+const INTEGER_ARGUMENTS: [&str; 7] = [
     "x-expires",
     "x-message-ttl",
     "x-max-length",
@@ -30,102 +32,95 @@ const NUMBERS: [&str; 7] = [
     "x-stream-filter-size-bytes",
 ];
 
-/// A queue as a frame declares it.
+/// The settings with which a SEND or SUBSCRIBE declares its queue.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Shape {
+pub(crate) struct QueueSpec {
     pub(crate) durable: bool,
     exclusive: bool,
     auto_delete: bool,
     arguments: Table,
-    /// Whether a header asks for any of this. Otherwise an existing queue is taken as it is.
-    pub(crate) is_asked: bool,
+    /// Whether a header asks for any of these settings. Otherwise an existing queue is used
+    /// whatever its settings are.
+    pub(crate) is_explicit: bool,
 }
 
-impl Shape {
+impl QueueSpec {
     /// The queue behind `/temp-queue/`.
     pub(crate) const TEMPORARY: Self = Self {
         durable: false,
         exclusive: true,
         auto_delete: true,
         arguments: Table::new(),
-        is_asked: true,
+        is_explicit: true,
     };
 
-    pub(crate) fn of(frame: &Frame, kind: Kind) -> Result<Self, Fault> {
+    /// Reads the settings from a frame's headers. The defaults depend on the destination's `kind`.
+    pub(crate) fn from_frame(frame: &Frame, kind: Kind) -> Result<Self, Fault> {
         let mut arguments = Table::new();
         for (name, value) in frame.headers().filter(|(name, _)| name.starts_with("x-")) {
-            if TEXTS.contains(&name) {
+            if STRING_ARGUMENTS.contains(&name) {
                 arguments.insert(ShortStr::cut(name), value.to_owned());
-            } else if NUMBERS.contains(&name) {
-                arguments.insert(ShortStr::cut(name), integer(name, value)?);
+            } else if INTEGER_ARGUMENTS.contains(&name) {
+                arguments.insert(ShortStr::cut(name), parse_integer(name, value)?);
             }
         }
-        let given = |name| flag(name, frame.header(name));
-        let durable = given("durable")?;
-        let exclusive = given("exclusive")?;
-        let auto_delete = given("auto-delete")?;
-        let is_asked = durable.or(exclusive).or(auto_delete).is_some() || !arguments.is_empty();
-        let is_replicated = matches!(frame.header("x-queue-type"), Some("quorum" | "stream"));
-        // In a SEND it is meant for the message. RabbitMQ makes an exclusive queue for `false`,
-        // which ends with its sender.
+
+        let flag = |name| parse_flag(name, frame.header(name));
+        let durable = flag("durable")?;
+        let exclusive = flag("exclusive")?;
+        let auto_delete = flag("auto-delete")?;
+        let has_flags = durable.is_some() || exclusive.is_some() || auto_delete.is_some();
+        let is_explicit = has_flags || !arguments.is_empty();
+
+        // In a SEND, `persistent` is meant for the message. RabbitMQ applies it to the queue too,
+        // and so makes an exclusive queue for `false`, which ends with its sender.
         let persistent = if frame.command() == "SEND" {
             None
         } else {
-            given("persistent")?
+            flag("persistent")?
         };
+
+        let is_replicated = matches!(frame.header("x-queue-type"), Some("quorum" | "stream"));
         let durable = is_replicated || durable.or(persistent).unwrap_or(kind == Kind::Queue);
+        let is_exclusive_by_default = !durable || kind == Kind::Exchange;
+        let is_auto_delete_by_default = !durable || kind != Kind::Queue;
         Ok(Self {
             durable,
-            exclusive: !is_replicated && exclusive.unwrap_or(!durable || kind == Kind::Exchange),
-            auto_delete: auto_delete.unwrap_or(!durable || kind != Kind::Queue),
+            exclusive: !is_replicated && exclusive.unwrap_or(is_exclusive_by_default),
+            auto_delete: auto_delete.unwrap_or(is_auto_delete_by_default),
             arguments,
-            is_asked,
+            is_explicit,
         })
     }
 
-    /// The request that declares the queue. If `is_counted`, a queue that is just being deleted is
-    /// declared anew.
+    /// The request that declares the queue `name` with these settings. With `is_counted` the queue
+    /// itself is asked for its counts, so that one which is just being deleted is declared anew.
     pub(crate) fn declare<'a>(&'a self, name: &'a str, is_counted: bool) -> Request<'a> {
-        let Self {
-            durable,
-            exclusive,
-            auto_delete,
-            ref arguments,
-            ..
-        } = *self;
         Request::DeclareQueue {
             new: NewQueue {
                 name,
-                durable,
-                exclusive,
-                auto_delete,
-                arguments,
+                durable: self.durable,
+                exclusive: self.exclusive,
+                auto_delete: self.auto_delete,
+                arguments: &self.arguments,
             },
             is_counted,
         }
     }
 }
 
-/// The arguments of a SUBSCRIBE's consumer.
+/// Converts the headers of a SUBSCRIBE to the arguments of its consumer.
 pub(crate) fn consumer_arguments(frame: &Frame) -> Result<Table, Fault> {
     let mut arguments = Table::new();
     for (name, text) in frame.headers() {
-        let value = match (name, text.split_once('=')) {
-            ("x-priority", _) => integer(name, text)?,
-            ("x-stream-offset", Some(("offset", offset))) => integer(name, offset)?,
-            ("x-stream-offset", Some(("timestamp", seconds))) => Value::Timestamp(
-                parsed(name, Some(seconds), "timestamp=SECONDS")?.unwrap_or_default(),
-            ),
-            ("x-stream-offset", Some(("interval", age))) => age.to_owned().into(),
-            ("x-stream-offset", _) => text.to_owned().into(),
-            ("x-stream-filter", _) => Value::Array(
-                text.split(',')
-                    .map(|value| value.to_owned().into())
-                    .collect(),
-            ),
-            ("x-stream-match-unfiltered", _) => {
-                Value::Bool(flag(name, Some(text))?.unwrap_or_default())
+        let value = match name {
+            "x-priority" => parse_integer(name, text)?,
+            "x-stream-offset" => parse_stream_offset(name, text)?,
+            "x-stream-filter" => {
+                let values = text.split(',').map(|value| value.to_owned().into());
+                Value::Array(values.collect())
             }
+            "x-stream-match-unfiltered" => Value::Bool(parse_flag(name, Some(text))? == Some(true)),
             _ => continue,
         };
         arguments.insert(ShortStr::cut(name), value);
@@ -133,7 +128,22 @@ pub(crate) fn consumer_arguments(frame: &Frame) -> Result<Table, Fault> {
     Ok(arguments)
 }
 
-fn integer(name: &str, text: &str) -> Result<Value, Fault> {
+/// Parses where a stream's consumer starts: `offset=N`, `timestamp=SECONDS`, `interval=AGE`, or a
+/// word such as `first`. `name` is the header's, for errors.
+fn parse_stream_offset(name: &str, text: &str) -> Result<Value, Fault> {
+    match text.split_once('=') {
+        Some(("offset", offset)) => parse_integer(name, offset),
+        Some(("timestamp", seconds)) => {
+            let seconds = parse_header(name, Some(seconds), "timestamp=SECONDS")?;
+            Ok(Value::Timestamp(seconds.unwrap_or_default()))
+        }
+        Some(("interval", age)) => Ok(age.to_owned().into()),
+        _ => Ok(text.to_owned().into()),
+    }
+}
+
+/// Parses the value of the header `name` as an integer argument.
+fn parse_integer(name: &str, text: &str) -> Result<Value, Fault> {
     text.parse()
         .map(Value::I64)
         .map_err(|_| Fault::invalid_header(name, "a whole number"))
@@ -143,11 +153,18 @@ fn integer(name: &str, text: &str) -> Result<Value, Fault> {
 /// the MD5 of the tuple `{key, id}` in Erlang's external term format. Both must be shorter than 64
 /// KiB.
 pub(crate) fn durable_name(key: &str, id: &str) -> String {
-    let mut hash = Md5::new_with_prefix([0x83, 0x68, 2]);
+    const FORMAT_VERSION: u8 = 0x83;
+    const SMALL_TUPLE_EXT: u8 = 0x68;
+    const NIL_EXT: u8 = 0x6a;
+    const STRING_EXT: u8 = 0x6b;
+
+    let mut hash = Md5::new_with_prefix([FORMAT_VERSION, SMALL_TUPLE_EXT, 2]);
     for text in [key, id] {
-        match text.len() {
-            0 => hash.update([0x6a]),
-            len => hash.update([0x6b, (len >> 8) as u8, len as u8]),
+        if text.is_empty() {
+            hash.update([NIL_EXT]);
+        } else {
+            hash.update([STRING_EXT]);
+            hash.update((text.len() as u16).to_be_bytes());
         }
         hash.update(text);
     }

@@ -16,7 +16,7 @@ fn decode(bytes: &[u8], step: usize, size_max: usize) -> (Vec<String>, Option<Er
                     frames.push(format!(
                         "{} {:?} {:?}",
                         frame.command(),
-                        Vec::from_iter(frame.headers()),
+                        frame.headers().collect::<Vec<_>>(),
                         frame.body
                     ));
                 }

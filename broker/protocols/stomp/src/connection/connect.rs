@@ -12,14 +12,15 @@ use super::{Connection, State};
 use crate::codec::{Frame, Head};
 use crate::fault::Fault;
 
+/// The supported versions as headers name them, the oldest first.
 pub(super) const VERSIONS: [&str; 3] = ["1.0", "1.1", "1.2"];
 
-/// A client keeps its place among those that are being let in while its first frames are performed,
-/// if they come within this time. Otherwise all browsers that reconnect could wait for their queues
-/// and bindings at once.
+/// How long after CONNECTED a client keeps its slot in admission control while it has sent no
+/// frame. If its first frames come within this time, it keeps the slot until they are performed.
+/// Otherwise all browsers that reconnect could wait for their queues and bindings at once.
 const FIRST_FRAMES_MS: u64 = 500;
 
-/// In the order of [`VERSIONS`].
+/// A version of STOMP. The variants are in the order of [`VERSIONS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Version {
     V10,
@@ -27,97 +28,122 @@ pub(super) enum Version {
     V12,
 }
 
-/// A login that is not done.
+impl Version {
+    fn name(self) -> &'static str {
+        VERSIONS[self as usize]
+    }
+
+    /// Chooses the newest version in a CONNECT's header `accept-version`.
+    fn negotiate(frame: &Frame) -> Result<Self, Fault> {
+        let accepted = frame.header("accept-version").unwrap_or("1.0");
+        for version in [Self::V12, Self::V11, Self::V10] {
+            if accepted
+                .split(',')
+                .any(|name| name.trim() == version.name())
+            {
+                return Ok(version);
+            }
+        }
+        let text = format!("Supported versions are {}", VERSIONS.join(","));
+        Err(Fault::closing("Version mismatch", text))
+    }
+}
+
+/// What the connection remembers of a CONNECT until the login is done.
+#[derive(Clone, Copy)]
 pub(super) struct Connecting {
-    /// How often the client sends, and how often it wants to hear; 0: never.
-    heart_beats_ms: [u64; 2],
-    /// Whether the client waits for CONNECTED.
+    heartbeats: Heartbeats,
+    /// Whether the client has sent a CONNECT, and so waits for CONNECTED.
     is_explicit: bool,
 }
 
-/// The header `session` of CONNECTED.
-pub(crate) fn session_name(endpoints: Endpoints) -> String {
-    format!(
-        "session-{}",
-        URL_SAFE_NO_PAD.encode(Md5::digest(format!(
-            "{endpoints} {}",
-            endpoints.connected_at_ms
-        )))
-    )
+/// The heart-beat intervals that a client asks for; 0: no heart-beats.
+#[derive(Clone, Copy)]
+struct Heartbeats {
+    from_client_ms: u64,
+    to_client_ms: u64,
 }
 
-/// Whether the input begins with a frame that can stand for CONNECT. An HTTP request cannot, so no
-/// web page can make a browser send frames to this port.
+impl Heartbeats {
+    /// Parses a CONNECT's header `heart-beat`: two numbers with a comma.
+    fn parse(header: &str) -> Option<Self> {
+        let (from_client, to_client) = header.split_once(',')?;
+        Some(Self {
+            from_client_ms: from_client.trim().parse::<u32>().ok()?.into(),
+            to_client_ms: to_client.trim().parse::<u32>().ok()?.into(),
+        })
+    }
+}
+
+/// The header `session` of CONNECTED: a hash of the connection's addresses and its start time.
+pub(crate) fn session_name(endpoints: Endpoints) -> String {
+    let digest = Md5::digest(format!("{endpoints} {}", endpoints.connected_at_ms));
+    format!("session-{}", URL_SAFE_NO_PAD.encode(digest))
+}
+
+/// Whether the input begins with a frame that may connect implicitly, without a CONNECT. An HTTP
+/// request may not, so no web page can make a browser send frames to this port.
 pub(super) fn is_implicit(input: &[u8]) -> bool {
-    let after = |command: &str| input.strip_prefix(command.as_bytes());
-    ["SEND", "SUBSCRIBE", "BEGIN", "DISCONNECT"]
-        .into_iter()
-        .filter_map(after)
-        .any(|rest| matches!(rest, [b'\r' | b'\n', ..]))
+    const COMMANDS: [&str; 4] = ["SEND", "SUBSCRIBE", "BEGIN", "DISCONNECT"];
+
+    COMMANDS.iter().any(|command| {
+        let after_command = input.strip_prefix(command.as_bytes());
+        matches!(after_command, Some([b'\r' | b'\n', ..]))
+    })
 }
 
 fn bad_connect(text: impl Into<String>) -> Fault {
     Fault::closing("Bad CONNECT", text)
 }
 
-/// The heart-beat interval for a client that asks for `asked_ms`; 0: none. RabbitMQ has whole
-/// seconds.
-fn agreed_interval_ms(asked_ms: u64) -> u64 {
-    if asked_ms == 0 {
+/// The heart-beat interval for a client that asks for `requested_ms`; 0: none. As in RabbitMQ, it
+/// is rounded down to whole seconds, but to at least one.
+fn agreed_interval_ms(requested_ms: u64) -> u64 {
+    if requested_ms == 0 {
         0
     } else {
-        (asked_ms / 1_000).max(1) * 1_000
+        (requested_ms / 1_000).max(1) * 1_000
     }
 }
 
 impl Connection {
-    /// Begins the login, with a CONNECT or implicitly.
+    /// Begins the login for a CONNECT `frame`. Without a frame the client connects implicitly, as
+    /// if it had sent a CONNECT without headers.
     pub(super) fn connect(&mut self, frame: Option<&mut Frame>) -> Result<(), Fault> {
         let is_explicit = frame.is_some();
         let mut empty = Frame::default();
         let frame = frame.unwrap_or(&mut empty);
-        let accepted = frame.header("accept-version").unwrap_or("1.0");
-        let mut known = [Version::V12, Version::V11, Version::V10].into_iter();
-        self.version = known
-            .find(|version| {
-                accepted
-                    .split(',')
-                    .any(|name| name.trim() == VERSIONS[*version as usize])
-            })
-            .ok_or_else(|| {
-                Fault::closing(
-                    "Version mismatch",
-                    format!("Supported versions are {}", VERSIONS.join(",")),
-                )
-            })?;
+
+        self.version = Version::negotiate(frame)?;
         if self.version == Version::V10 {
             frame.trim_values();
         }
-        let interval_ms = |text: &str| text.trim().parse::<u32>().ok().map(u64::from);
-        let heart_beats_ms = frame.header("heart-beat").unwrap_or("0,0").split_once(',');
-        let heart_beats_ms = heart_beats_ms
-            .and_then(|(sends, hears)| Some([interval_ms(sends)?, interval_ms(hears)?]))
-            .ok_or_else(|| {
-                bad_connect(
-                    "the header 'heart-beat' must be two numbers of milliseconds with a comma",
-                )
-            })?;
+
+        let Some(heartbeats) = Heartbeats::parse(frame.header("heart-beat").unwrap_or("0,0"))
+        else {
+            return Err(bad_connect(
+                "the header 'heart-beat' must be two numbers of milliseconds with a comma",
+            ));
+        };
         let identity = self.identity(frame)?;
         let vhost = frame
             .header("host")
             .unwrap_or(&self.settings.vhost)
             .to_owned();
         self.state = State::Connecting(Box::new(Connecting {
-            heart_beats_ms,
+            heartbeats,
             is_explicit,
         }));
 
-        let [sends_ms, hears_ms] = heart_beats_ms;
+        let Heartbeats {
+            from_client_ms,
+            to_client_ms,
+        } = heartbeats;
         let login = ClientLogin {
             identity,
             device: None,
-            heartbeat_ms: sends_ms.max(agreed_interval_ms(sends_ms)),
-            client_heartbeat_ms: agreed_interval_ms(hears_ms),
+            heartbeat_ms: from_client_ms.max(agreed_interval_ms(from_client_ms)),
+            client_heartbeat_ms: agreed_interval_ms(to_client_ms),
         };
         self.session.connect(ConnectRequest {
             login: Some(login),
@@ -128,49 +154,52 @@ impl Connection {
         Ok(())
     }
 
+    /// Chooses how the client logs in. The first that applies wins: the credentials of a
+    /// WebSocket's HTTP request, those of the CONNECT, the certificate, the anonymous user.
     fn identity(&self, frame: &Frame) -> Result<Identity, Fault> {
-        let of_request = self
-            .session
-            .upgrade()
-            .and_then(|upgrade| upgrade.credentials.clone());
-        if let Some(credentials) = of_request.filter(|_| self.settings.websocket_http_login) {
+        if self.settings.websocket_http_login
+            && let Some(upgrade) = self.session.upgrade()
+            && let Some(credentials) = &upgrade.credentials
+        {
+            return Ok(Identity::Password(Mechanism::Plain, credentials.clone()));
+        }
+
+        let login = frame.header("login");
+        let passcode = frame.header("passcode");
+        if let (Some(user), Some(password)) = (login, passcode) {
+            let credentials = PlainCredentials {
+                user: user.to_owned(),
+                password: Bytes::copy_from_slice(password.as_bytes()),
+            };
             return Ok(Identity::Password(Mechanism::Plain, credentials));
         }
-        match (
-            frame.header("login"),
-            frame.header("passcode"),
-            &self.session.limits().anonymous,
-        ) {
-            (Some(user), Some(password), _) => {
-                let password = Bytes::copy_from_slice(password.as_bytes());
-                Ok(Identity::Password(
-                    Mechanism::Plain,
-                    PlainCredentials {
-                        user: user.to_owned(),
-                        password,
-                    },
-                ))
-            }
-            (None, ..) if self.settings.cert_login && self.session.certificate().is_some() => {
-                Ok(Identity::Certificate)
-            }
-            (login, None, Some(anonymous)) if login.is_none_or(|user| user == anonymous.user) => {
-                Ok(Identity::Anonymous)
-            }
-            _ => Err(bad_connect(
-                "CONNECT must have the headers 'login' and 'passcode'",
-            )),
+
+        if login.is_none() && self.settings.cert_login && self.session.certificate().is_some() {
+            return Ok(Identity::Certificate);
         }
+
+        if passcode.is_none()
+            && let Some(anonymous) = &self.session.limits().anonymous
+            && login.is_none_or(|user| user == anonymous.user)
+        {
+            return Ok(Identity::Anonymous);
+        }
+
+        Err(bad_connect(
+            "CONNECT must have the headers 'login' and 'passcode'",
+        ))
     }
 
+    /// Handles an event of the session while the login is in progress.
     pub(super) fn on_connecting(&mut self, event: Event) -> Result<(), Fault> {
         let State::Connecting(connecting) = &self.state else {
             return Ok(());
         };
         let Connecting {
-            heart_beats_ms: [sends_ms, hears_ms],
+            heartbeats,
             is_explicit,
         } = **connecting;
+
         match event {
             Event::LoginRefused(refusal) => {
                 return Err(bad_connect(format!("Access refused. {}", refusal.text)));
@@ -178,9 +207,9 @@ impl Connection {
             Event::Connected(result) => {
                 self.channel = result.map_err(|refusal| bad_connect(refusal.text))?;
                 self.state = State::Connected;
-                self.first_frames_ms = Some(self.session.now_ms() + FIRST_FRAMES_MS);
+                self.first_frames_deadline_ms = Some(self.session.now_ms() + FIRST_FRAMES_MS);
                 if is_explicit {
-                    self.send_connected([hears_ms, sends_ms].map(agreed_interval_ms));
+                    self.send_connected(heartbeats);
                 }
             }
             _ => {}
@@ -188,11 +217,16 @@ impl Connection {
         Ok(())
     }
 
-    fn send_connected(&mut self, [sends_ms, hears_ms]: [u64; 2]) {
+    fn send_connected(&mut self, requested: Heartbeats) {
+        let to_client_ms = agreed_interval_ms(requested.to_client_ms);
+        let from_client_ms = agreed_interval_ms(requested.from_client_ms);
         let mut head = Head::new("CONNECTED")
-            .with("version", VERSIONS[self.version as usize])
-            .with("session", &self.name)
-            .with("heart-beat", format_args!("{sends_ms},{hears_ms}"));
+            .with("version", self.version.name())
+            .with("session", &self.session_name)
+            .with(
+                "heart-beat",
+                format_args!("{to_client_ms},{from_client_ms}"),
+            );
         if !self.settings.hide_server_info {
             head.add("server", format_args!("RabbitMQ/{RABBITMQ_VERSION}"));
         }

@@ -6,17 +6,18 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use warren_model::message::format::Head;
 use warren_model::types::{Properties, ShortStr, peek_properties};
+use warren_proto::GroupId;
 use warren_session::session::publish::Message;
 use warren_session::session::replies::{no_reply_consumer, wants_reply};
 use warren_session::session::{Confirm, NackCause, Reason, Refusal, Request, decided};
 
 use super::subscribe::Subscribe;
-use super::{Awaits, Connection, Step};
+use super::{Connection, Progress, Wait};
 use crate::codec::Frame;
 use crate::destination::{Destination, Kind, TEMP_QUEUE};
 use crate::fault::Fault;
 use crate::message;
-use crate::queue::Shape;
+use crate::queue::QueueSpec;
 
 /// The most changes of the metadata that one SEND waits for, if its queue is ending or is deleted
 /// again and again.
@@ -24,63 +25,76 @@ const REQUESTS_MAX: u8 = 50;
 /// The estimated memory of an [`Unconfirmed`], beside its receipt.
 const UNCONFIRMED_BYTES: usize = 64;
 
-/// A checked SEND.
-pub(super) struct Outgoing {
+/// A validated SEND that is not published yet.
+pub(super) struct SendRequest {
     destination: Destination,
-    /// For `/queue/`.
-    shape: Option<Shape>,
-    requests: u8,
+    /// How to declare the queue. Only a `/queue/` destination has this.
+    spec: Option<QueueSpec>,
+    /// How many requests to the session this SEND has waited for.
+    request_count: u8,
+    /// Whether this SEND has asked the session to declare its queue.
     has_declared: bool,
     properties: Properties,
     body: Bytes,
     is_in_transaction: bool,
-    /// While the queue for its replies is being made.
-    replies: Option<Box<Subscribe>>,
+    /// The subscription to the `/temp-queue/` in reply-to, while it is being set up.
+    reply_subscription: Option<Box<Subscribe>>,
 }
 
 /// The messages that the connection has published.
 #[derive(Default)]
 pub(super) struct Sends {
-    /// The sequence number of the last one.
-    last: u64,
+    /// The sequence number of the last published message.
+    last_number: u64,
+    /// The messages that wait for their confirms, by their sequence numbers.
     unconfirmed: BTreeMap<u64, Unconfirmed>,
+    /// The estimated memory of `unconfirmed`.
     bytes: usize,
     /// How many messages a full or deleted queue has refused without the client being told.
-    dropped: u64,
-    /// The group id of the queue that a SEND has declared last, and how. The next one need not
-    /// repeat that.
-    declared: Option<(u64, Shape)>,
-    /// A reusable buffer.
+    dropped_count: u64,
+    /// The queue that a SEND has declared last, with its settings. A later SEND with the same
+    /// settings need not declare it again.
+    last_declaration: Option<(GroupId, QueueSpec)>,
+    /// A reusable buffer for the confirms that are taken from the session.
     confirms: Vec<Confirm>,
 }
 
+/// A published message that waits for its confirm.
 struct Unconfirmed {
     receipt: Option<String>,
     /// Whether the client is to learn of a refusal: it has asked for a receipt, or commits a
     /// transaction.
     is_awaited: bool,
+    /// Whether the destination is a queue, as opposed to a topic or an exchange.
     is_for_queue: bool,
 }
 
-impl Outgoing {
-    pub(super) fn of(frame: &Frame, destination: Destination) -> Result<Box<Self>, Fault> {
+impl SendRequest {
+    /// Validates the headers of a SEND whose `destination` is parsed already.
+    pub(super) fn from_frame(frame: &Frame, destination: Destination) -> Result<Box<Self>, Fault> {
+        let spec = if destination.kind == Kind::Queue {
+            Some(QueueSpec::from_frame(frame, Kind::Queue)?)
+        } else {
+            None
+        };
+        let properties = message::properties(frame)?;
+
         let is_in_transaction = frame.header("transaction").is_some();
+        // A slice would keep the whole read buffer in memory until the commit.
+        let body = if is_in_transaction {
+            Bytes::copy_from_slice(&frame.body)
+        } else {
+            frame.body.clone()
+        };
         Ok(Box::new(Self {
-            shape: (destination.kind == Kind::Queue)
-                .then(|| Shape::of(frame, Kind::Queue))
-                .transpose()?,
             destination,
-            requests: 0,
+            spec,
+            request_count: 0,
             has_declared: false,
-            properties: message::properties(frame)?,
-            // A slice would keep the whole read buffer in memory until the commit.
-            body: if is_in_transaction {
-                Bytes::copy_from_slice(&frame.body)
-            } else {
-                frame.body.clone()
-            },
+            properties,
+            body,
             is_in_transaction,
-            replies: None,
+            reply_subscription: None,
         }))
     }
 }
@@ -92,190 +106,226 @@ impl Unconfirmed {
 }
 
 impl Sends {
+    /// The estimated memory of the unconfirmed messages.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// The sequence number of the next message.
-    pub(super) fn next(&self) -> u64 {
-        self.last + 1
+    pub(super) fn next_number(&self) -> u64 {
+        self.last_number + 1
     }
 
-    pub(super) fn is_unconfirmed_from(&self, first: u64) -> bool {
+    pub(super) fn has_unconfirmed(&self) -> bool {
+        !self.unconfirmed.is_empty()
+    }
+
+    /// Whether a message with the sequence number `first` or a later one waits for its confirm.
+    pub(super) fn has_unconfirmed_from(&self, first: u64) -> bool {
         self.unconfirmed
             .last_key_value()
             .is_some_and(|(number, _)| *number >= first)
     }
 
-    /// The receipt for DISCONNECT stands for all messages of the connection.
+    /// Fails if any message was refused without the client being told. The RECEIPT for a
+    /// DISCONNECT must not be sent then, because it stands for all messages of the connection.
     pub(super) fn check_none_dropped(&self) -> Result<(), Fault> {
-        match self.dropped {
+        match self.dropped_count {
             0 => Ok(()),
-            count => Err(refused(format!(
+            count => Err(message_refused(format!(
                 "full or deleted queues have refused {count} messages that had no receipt"
             ))),
         }
     }
+
+    /// Records that the last published message waits for its confirm.
+    fn add_unconfirmed(&mut self, message: Unconfirmed) {
+        self.bytes += message.bytes();
+        let previous = self.unconfirmed.insert(self.last_number, message);
+        assert!(previous.is_none(), "each message has its own number");
+    }
+
+    /// Removes the oldest unconfirmed message whose sequence number is in `first..=last`.
+    fn take_unconfirmed(&mut self, first: u64, last: u64) -> Option<Unconfirmed> {
+        let (&number, _) = self.unconfirmed.range(first..=last).next()?;
+        let message = self.unconfirmed.remove(&number)?;
+        self.bytes -= message.bytes();
+        Some(message)
+    }
 }
 
-fn refused(text: String) -> Fault {
+fn message_refused(text: String) -> Fault {
     Fault::closing("Message refused", text)
 }
 
 impl Connection {
+    /// Performs the next step of a SEND: sets up its reply queue, declares its queue, or publishes
+    /// the message. Publishing takes the `receipt`, which is sent when the confirm arrives.
     pub(super) fn publish(
         &mut self,
-        outgoing: &mut Outgoing,
+        send: &mut SendRequest,
         receipt: &mut Option<String>,
-    ) -> Step {
-        if let Some(awaits) = self.prepare_replies(outgoing)? {
-            return Ok(Some(awaits));
+    ) -> Result<Progress, Fault> {
+        if let Progress::Waiting(wait) = self.prepare_reply_queue(send)? {
+            return Ok(Progress::Waiting(wait));
         }
-        if self.must_declare(outgoing) {
-            outgoing.has_declared = true;
-            return self.await_queue(outgoing);
+        if self.must_declare(send) {
+            send.has_declared = true;
+            return self.await_queue(send);
         }
-        let properties = outgoing.properties.to_bytes();
+
+        let properties = send.properties.to_bytes();
         let summary = peek_properties(&properties).expect("encoded properties are well-formed");
         if wants_reply(&summary) {
             return Err(no_reply_consumer().into());
         }
-        let Destination { exchange, key, .. } = &outgoing.destination;
+        let Destination { exchange, key, .. } = &send.destination;
         let message = Message {
             exchange: exchange.as_str().into(),
             routing_key: key.as_str().into(),
             head: Head::from_properties(properties, summary).map_err(Refusal::from)?,
-            body: Cow::Borrowed(std::slice::from_ref(&outgoing.body)),
+            body: Cow::Borrowed(std::slice::from_ref(&send.body)),
             is_mandatory: false,
             is_settled: false,
         };
         let Some(is_routed) = decided(self.session.publish(self.channel, &message, None))? else {
-            return Ok(Some(Awaits::Decision));
+            return Ok(Progress::Waiting(Wait::Decision));
         };
-        self.sends.last += 1;
-        if !is_routed && outgoing.shape.is_some() {
+        self.sends.last_number += 1;
+
+        if !is_routed && send.spec.is_some() {
             // The queue has ended with its last consumer. It can be declared anew once the metadata
-            // have that.
-            outgoing.has_declared = false;
-            return self.await_queue(outgoing);
+            // have recorded its end.
+            send.has_declared = false;
+            return self.await_queue(send);
         }
-        let is_awaited = receipt.is_some() || outgoing.is_in_transaction;
-        let is_for_queue = exchange.is_empty();
-        let unconfirmed = Unconfirmed {
+
+        let is_awaited = receipt.is_some() || send.is_in_transaction;
+        self.sends.add_unconfirmed(Unconfirmed {
             receipt: receipt.take(),
             is_awaited,
-            is_for_queue,
-        };
-        self.sends.bytes += unconfirmed.bytes();
-        self.sends.unconfirmed.insert(self.sends.last, unconfirmed);
-        Ok(None)
+            is_for_queue: exchange.is_empty(),
+        });
+        Ok(Progress::Done)
     }
 
-    /// Replaces a `/temp-queue/` in reply-to with the name of its queue, which its first use
-    /// declares and consumes.
-    fn prepare_replies(&mut self, outgoing: &mut Outgoing) -> Step {
-        let Some(id) = outgoing
-            .properties
-            .reply_to
-            .as_mut()
-            .filter(|to| to.starts_with(TEMP_QUEUE))
-        else {
-            return Ok(None);
+    /// Replaces a `/temp-queue/` in reply-to with the name of its queue. The first use of a
+    /// `/temp-queue/` declares that queue and subscribes to it.
+    fn prepare_reply_queue(&mut self, send: &mut SendRequest) -> Result<Progress, Fault> {
+        let Some(reply_to) = &mut send.properties.reply_to else {
+            return Ok(Progress::Done);
         };
-        if self.subscriptions.queue_of(id).is_none() {
-            let subscribe = outgoing
-                .replies
-                .get_or_insert_with(|| Subscribe::to_replies(id));
-            return self.subscribe(subscribe);
+        if !reply_to.starts_with(TEMP_QUEUE) {
+            return Ok(Progress::Done);
         }
-        *id = ShortStr::cut(self.subscriptions.queue_of(id).unwrap_or_default());
-        Ok(None)
+
+        if let Some(queue) = self.subscriptions.queue_of(reply_to) {
+            *reply_to = ShortStr::cut(queue);
+            return Ok(Progress::Done);
+        }
+        let subscribe = send
+            .reply_subscription
+            .get_or_insert_with(|| Subscribe::to_replies(reply_to));
+        self.subscribe(subscribe)
     }
 
-    /// Whether the queue of a `/queue/` is missing, or has to be compared with the frame's headers.
-    fn must_declare(&mut self, outgoing: &Outgoing) -> bool {
-        let Some(shape) = &outgoing.shape else {
+    /// Whether the queue of a `/queue/` destination must be declared: it is missing, or its
+    /// settings must be compared with the frame's headers. Remembers a declaration that this SEND
+    /// has made.
+    fn must_declare(&mut self, send: &SendRequest) -> bool {
+        let Some(spec) = &send.spec else {
             return false;
         };
         let catalog = self.session.catalog();
-        let Some(queue) = catalog.queue(self.session.vhost(), &outgoing.destination.key) else {
+        let Some(queue) = catalog.queue(self.session.vhost(), &send.destination.key) else {
             return true;
         };
-        if outgoing.has_declared {
-            self.sends.declared = Some((queue.group, shape.clone()));
+
+        if send.has_declared {
+            self.sends.last_declaration = Some((queue.group, spec.clone()));
         }
-        shape.is_asked
-            && !self
-                .sends
-                .declared
-                .as_ref()
-                .is_some_and(|(group, last)| (*group, last) == (queue.group, shape))
+        if !spec.is_explicit {
+            return false;
+        }
+        match &self.sends.last_declaration {
+            Some((group, last_spec)) => *group != queue.group || last_spec != spec,
+            None => true,
+        }
     }
 
-    /// Waits for the queue's declaration, or else for the changes that are on their way.
-    fn await_queue(&mut self, outgoing: &mut Outgoing) -> Step {
-        let name = &outgoing.destination.key;
-        if outgoing.requests == REQUESTS_MAX {
-            return Err(
-                Refusal::new(Reason::NotFound, format!("queue '{name}' is being deleted")).into(),
-            );
+    /// Asks the session to declare the SEND's queue if `has_declared` is set, and otherwise to wait
+    /// for the changes of the metadata that are on their way.
+    fn await_queue(&mut self, send: &mut SendRequest) -> Result<Progress, Fault> {
+        let name = &send.destination.key;
+        if send.request_count == REQUESTS_MAX {
+            let text = format!("queue '{name}' is being deleted");
+            return Err(Refusal::new(Reason::NotFound, text).into());
         }
-        let shape = outgoing.shape.as_ref().filter(|_| outgoing.has_declared);
-        self.session.request(
-            self.channel,
-            shape.map_or(Request::Barrier, |shape| shape.declare(name, false)),
-        );
-        outgoing.requests += 1;
-        Ok(Some(Awaits::Answer))
+
+        let request = match &send.spec {
+            Some(spec) if send.has_declared => spec.declare(name, false),
+            _ => Request::Barrier,
+        };
+        self.session.request(self.channel, request);
+        send.request_count += 1;
+        Ok(Progress::Waiting(Wait::Answer))
     }
 
+    /// Takes the confirms that are due from the session, and sends their RECEIPTs or an ERROR.
     pub(super) fn on_confirms(&mut self) {
         let mut confirms = std::mem::take(&mut self.sends.confirms);
         self.session.take_confirms(self.channel, &mut confirms);
+
         for confirm in confirms.drain(..) {
-            let (first, last, cause) = match confirm {
-                Confirm::Ack { tag, multiple } => (if multiple { 0 } else { tag }, tag, None),
+            let (first, last, nack_cause) = match confirm {
+                Confirm::Ack { tag, multiple: true } => (0, tag, None),
+                Confirm::Ack { tag, .. } => (tag, tag, None),
                 Confirm::Nack { tag, cause } => (tag, tag, Some(cause)),
             };
-            while let Some((&number, _)) = self.sends.unconfirmed.range(first..=last).next()
-                && let Some(message) = self.sends.unconfirmed.remove(&number)
-            {
-                self.sends.bytes -= message.bytes();
-                if let Err(fault) = self.on_confirm(&message, cause) {
-                    return self.fail(&fault, message.receipt.as_deref());
+            while let Some(message) = self.sends.take_unconfirmed(first, last) {
+                if let Err(fault) = self.on_confirm(&message, nack_cause) {
+                    self.send_error(&fault, message.receipt.as_deref());
+                    return;
                 }
             }
         }
+
         self.sends.confirms = confirms;
-        self.end_wait(Awaits::Confirms);
+        self.end_wait(Wait::Confirms);
     }
 
+    /// Handles the outcome of one message. `cause` says why it was refused; `None` if it was not.
     fn on_confirm(&mut self, message: &Unconfirmed, cause: Option<NackCause>) -> Result<(), Fault> {
-        let mut queue = |group| match self.session.catalog().queue_by_group(group) {
-            Some(queue) => queue.resource().to_string(),
-            None => "the cluster".to_owned(),
-        };
         let text = match cause {
             Some(NackCause::Unavailable(group)) => {
-                return Err(refused(format!("{} is unavailable", queue(group))));
+                let queue = self.describe_queue(group);
+                return Err(message_refused(format!("{queue} is unavailable")));
             }
-            Some(NackCause::Full(group)) => format!("{} is full", queue(group)),
+            Some(NackCause::Full(group)) => format!("{} is full", self.describe_queue(group)),
             Some(NackCause::Deleted) if message.is_for_queue => "its queue was deleted".to_owned(),
-            // A topic's last subscriber may leave at any time.
+            // A topic's last subscriber may leave at any time, so that deletion is no failure.
             Some(NackCause::Deleted) | None => {
-                message
-                    .receipt
-                    .iter()
-                    .for_each(|receipt| self.send_receipt(receipt));
+                if let Some(receipt) = &message.receipt {
+                    self.send_receipt(receipt);
+                }
                 return Ok(());
             }
         };
         if message.is_awaited {
-            return Err(refused(text));
+            return Err(message_refused(text));
         }
+
         // Somebody has asked for that limit or that deletion, which must not disconnect all who
         // share the connection.
-        self.sends.dropped += 1;
+        self.sends.dropped_count += 1;
         Ok(())
+    }
+
+    /// Names the queue with this group id for an error text, or the cluster if there is none.
+    fn describe_queue(&mut self, group: GroupId) -> String {
+        match self.session.catalog().queue_by_group(group) {
+            Some(queue) => queue.resource().to_string(),
+            None => "the cluster".to_owned(),
+        }
     }
 }

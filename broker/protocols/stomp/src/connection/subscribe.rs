@@ -17,68 +17,92 @@ use warren_session::session::consume::Consume;
 use warren_session::session::{Need, Parcel, Refusal, Request, Tags, decided};
 
 use super::connect::Version;
-use super::{Awaits, Connection, Step};
+use super::{Connection, Progress, Wait};
 use crate::codec::{Frame, Head};
 use crate::destination::{self, Destination, Kind, TEMP_QUEUE};
-use crate::fault::{Fault, flag, parsed};
+use crate::fault::{Fault, Severity, parse_flag, parse_header};
 use crate::message::add_properties;
-use crate::queue::{SUBSCRIPTION_PREFIX, Shape, consumer_arguments, durable_name};
+use crate::queue::{QueueSpec, SUBSCRIPTION_PREFIX, consumer_arguments, durable_name};
 
-/// The message of the ERROR for a subscription that the broker has ended.
-pub(super) const CANCELLED: &str = "Server cancelled subscription";
-const WITH_ID: &str = "T_";
-const WITHOUT_ID: &str = "Q_";
+/// The prefix of the consumer tag of a subscription with an `id`.
+const ID_TAG_PREFIX: &str = "T_";
+/// The prefix of the consumer tag of a subscription without an `id`.
+const DESTINATION_TAG_PREFIX: &str = "Q_";
+/// Separates the parts of a message's id.
 const SEPARATOR: &str = "@@";
-/// The memory of a subscription with the longest names, beside its consumer's.
+/// The estimated memory of a subscription with the longest names, without its consumer's.
 const SUBSCRIPTION_BYTES: usize = 1 << 10;
 
+/// The subscriptions of one connection.
 #[derive(Default)]
 pub(super) struct Subscriptions {
+    /// The current subscriptions, by their consumer tags.
     by_tag: BTreeMap<String, Subscription>,
-    /// [`Subscription::unsettled`] of those that have ended: the first delivery tag, by the tag and
-    /// the last delivery tag.
+    /// The [`Subscription::unsettled`] ranges of subscriptions that have ended, which the client
+    /// can still settle. Maps the consumer tag and the last delivery tag to the first delivery tag.
     ended: BTreeMap<(String, u64), u64>,
     /// The last `prefetch-count`, which later subscriptions inherit.
     prefetch: Option<u16>,
 }
 
 struct Subscription {
+    /// The session's id for the subscription's consumer.
     consumer: u32,
-    ack: Ack,
+    ack: AckMode,
     queue: QueueName,
-    /// The exchange and the key with which its own queue is bound.
-    binding: Option<(ShortStr, ShortStr)>,
-    /// With [`Ack::Cumulative`]: the first and the last delivery tag between which its unsettled
-    /// messages lie.
-    unsettled: Option<(u64, u64)>,
+    /// Set if the queue was declared for this subscription, which is to a topic or an exchange.
+    binding: Option<Binding>,
+    /// With [`AckMode::Cumulative`], the delivery tags between which the unsettled messages lie.
+    unsettled: Option<TagRange>,
+    /// Whether an UNSUBSCRIBE has asked the session to cancel the consumer.
     is_ending: bool,
 }
 
+/// The binding of a subscription's queue.
+#[derive(Clone)]
+struct Binding {
+    exchange: ShortStr,
+    key: ShortStr,
+}
+
+/// A range of delivery tags, including both ends.
+#[derive(Clone, Copy)]
+struct TagRange {
+    first: u64,
+    last: u64,
+}
+
+/// How a subscription's messages are acknowledged: the header `ack` of its SUBSCRIBE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ack {
+enum AckMode {
+    /// `auto`: a message is settled when it is sent.
     Auto,
+    /// `client`: an ACK or NACK also settles the subscription's earlier messages.
     Cumulative,
+    /// `client-individual`: an ACK or NACK settles one message.
     Individual,
 }
 
-/// A checked SUBSCRIBE. Each step takes its field.
+/// A validated SUBSCRIBE. It is performed in up to three steps, which take `spec`, `consume` and
+/// `binding` in this order.
 pub(super) struct Subscribe {
     tag: String,
-    ack: Ack,
-    /// Empty if the broker chooses it.
+    ack: AckMode,
+    /// The queue's name. It is empty at first if the declaration is to generate one.
     queue: QueueName,
-    shape: Option<Shape>,
+    spec: Option<QueueSpec>,
     consume: Option<Consume>,
-    binding: Option<(ShortStr, ShortStr)>,
+    binding: Option<Binding>,
 }
 
+/// A validated UNSUBSCRIBE.
 pub(super) struct Unsubscribe {
     tag: String,
-    /// Whether the subscription's own queue is to be deleted.
-    deletes: bool,
+    /// Whether the queue that was declared for the subscription is to be deleted.
+    deletes_queue: bool,
 }
 
-/// A checked ACK or NACK.
+/// A validated ACK or NACK.
 pub(super) struct Settlement {
     tag: String,
     delivery_tag: u64,
@@ -86,308 +110,389 @@ pub(super) struct Settlement {
 }
 
 impl Subscriptions {
+    /// The estimated memory of all subscriptions.
     pub(super) fn bytes(&self) -> usize {
         (self.by_tag.len() + self.ended.len()) * SUBSCRIPTION_BYTES
     }
 
     pub(super) fn gauges(&self) -> ClientGauges {
-        let consumers = self.by_tag.len() as u64;
-        let prefetch_count = self.prefetch.unwrap_or(0).into();
         ClientGauges {
-            consumers,
-            prefetch_count,
+            consumers: self.by_tag.len() as u64,
+            prefetch_count: self.prefetch.unwrap_or(0).into(),
             ..ClientGauges::default()
         }
     }
 
+    /// The name of the queue that the subscription with this `id` consumes.
     pub(super) fn queue_of(&self, id: &str) -> Option<&str> {
-        Some(&self.by_tag.get(&[WITH_ID, id].concat())?.queue)
+        let subscription = self.by_tag.get(&[ID_TAG_PREFIX, id].concat())?;
+        Some(&subscription.queue)
     }
 
-    /// The deliveries that are settled with this one, and forgets them.
-    fn take_through(&mut self, tag: &str, last: u64) -> Tags {
+    /// Returns the deliveries that an ACK or NACK for `delivery_tag` settles, and removes them from
+    /// the unsettled ones of the subscription with this consumer `tag`.
+    fn take_settled(&mut self, tag: &str, delivery_tag: u64) -> Tags {
         if let Some(subscription) = self.by_tag.get_mut(tag)
-            && let Some((first, end)) = subscription.unsettled.filter(|(first, _)| *first <= last)
+            && let Some(TagRange { first, last }) = subscription.unsettled
+            && first <= delivery_tag
         {
-            subscription.unsettled = (last < end).then(|| (last + 1, end));
-            return Tags::OfConsumer(first, last);
+            subscription.unsettled = (delivery_tag < last).then(|| TagRange {
+                first: delivery_tag + 1,
+                last,
+            });
+            return Tags::OfConsumer(first, delivery_tag);
         }
-        if !self.ended.is_empty()
-            && let Some((key, first)) = self.ended.range_mut((tag.to_owned(), last)..).next()
-            && key.0 == tag
-            && *first <= last
-        {
-            let key = key.clone();
-            let first = std::mem::replace(first, last + 1);
-            if key.1 == last {
-                self.ended.remove(&key);
-            }
-            return Tags::OfConsumer(first, last);
+
+        self.take_settled_of_ended(tag, delivery_tag)
+            .unwrap_or(Tags::One(delivery_tag))
+    }
+
+    /// Removes the deliveries up to `delivery_tag` from the unsettled range of an ended
+    /// subscription, and returns them. `None` if no range of this consumer `tag` has that delivery.
+    fn take_settled_of_ended(&mut self, tag: &str, delivery_tag: u64) -> Option<Tags> {
+        // The usual case needs no allocation for the key.
+        if self.ended.is_empty() {
+            return None;
         }
-        Tags::One(last)
+        let key = (tag.to_owned(), delivery_tag);
+        let ((ended_tag, last), first) = self.ended.range_mut(&key..).next()?;
+        if ended_tag != tag || *first > delivery_tag {
+            return None;
+        }
+
+        let settled = Tags::OfConsumer(*first, delivery_tag);
+        *first = delivery_tag + 1;
+        if *last == delivery_tag {
+            self.ended.remove(&key);
+        }
+        Some(settled)
+    }
+}
+
+impl Subscription {
+    /// Adds a delivery to the unsettled range, if acknowledgements are cumulative.
+    fn record_delivery(&mut self, delivery_tag: u64) {
+        if self.ack == AckMode::Cumulative {
+            let first = self.unsettled.map_or(delivery_tag, |range| range.first);
+            self.unsettled = Some(TagRange {
+                first,
+                last: delivery_tag,
+            });
+        }
+    }
+}
+
+impl AckMode {
+    fn from_frame(frame: &Frame) -> Result<Self, Fault> {
+        match frame.header("ack") {
+            None | Some("auto") => Ok(Self::Auto),
+            Some("client") => Ok(Self::Cumulative),
+            Some("client-individual") => Ok(Self::Individual),
+            Some(_) => Err(Fault::invalid_header(
+                "ack",
+                "auto, client or client-individual",
+            )),
+        }
     }
 }
 
 impl Subscribe {
-    /// For the queue behind a `/temp-queue/`, which is the subscription's id.
+    /// The implicit subscription to a new queue for replies. Its `id` is the `/temp-queue/`
+    /// destination that a SEND has named in reply-to.
     pub(super) fn to_replies(id: &str) -> Box<Self> {
-        let tag = [WITH_ID, id].concat();
         let consume = Consume {
             no_ack: true,
             ..Consume::default()
         };
-        let queue = QueueName::default();
-        let shape = Some(Shape::TEMPORARY);
         Box::new(Self {
-            tag,
-            ack: Ack::Auto,
-            queue,
-            shape,
+            tag: [ID_TAG_PREFIX, id].concat(),
+            ack: AckMode::Auto,
+            queue: QueueName::default(),
+            spec: Some(QueueSpec::TEMPORARY),
             consume: Some(consume),
             binding: None,
         })
     }
 }
 
-/// The tag of the subscription that a frame names.
-fn tag_of(frame: &Frame) -> Result<String, Fault> {
-    match (frame.header("id"), frame.header("destination")) {
-        (Some(id), _) if id.len() > LEN_MAX => {
-            Err(Fault::invalid_header("id", "at most 255 bytes long"))
-        }
-        (Some(id), _) if id.starts_with(TEMP_QUEUE) => Err(Fault::invalid_header(
+/// The consumer tag of the subscription that a SUBSCRIBE or UNSUBSCRIBE names.
+fn consumer_tag(frame: &Frame) -> Result<String, Fault> {
+    let Some(id) = frame.header("id") else {
+        return match frame.header("destination") {
+            Some(destination) => Ok([DESTINATION_TAG_PREFIX, destination].concat()),
+            None => Err(Fault::missing_header(
+                "Missing destination or id",
+                frame.command(),
+                "id",
+            )),
+        };
+    };
+
+    if id.len() > LEN_MAX {
+        return Err(Fault::invalid_header("id", "at most 255 bytes long"));
+    }
+    if id.starts_with(TEMP_QUEUE) {
+        return Err(Fault::invalid_header(
             "id",
             "one that does not begin with /temp-queue/",
-        )),
-        (Some(id), _) => Ok([WITH_ID, id].concat()),
-        (None, Some(destination)) => Ok([WITHOUT_ID, destination].concat()),
-        (None, None) => Err(Fault::missing(
-            "Missing destination or id",
-            frame.command(),
-            "id",
-        )),
+        ));
     }
+    Ok([ID_TAG_PREFIX, id].concat())
+}
+
+/// Splits a message's id into its consumer tag and its delivery tag. `None` if it is malformed or
+/// from another session: after a reconnect, its delivery tag would stand for another message.
+fn split_message_id<'a>(id: &'a str, session_name: &str) -> Option<(&'a str, u64)> {
+    let (tag_and_session, delivery_tag) = id.rsplit_once(SEPARATOR)?;
+    let tag = tag_and_session
+        .strip_suffix(session_name)?
+        .strip_suffix(SEPARATOR)?;
+    Some((tag, delivery_tag.parse().ok()?))
 }
 
 impl Connection {
-    pub(super) fn subscription(&mut self, frame: &Frame) -> Result<Box<Subscribe>, Fault> {
+    /// Validates a SUBSCRIBE, and works out what to declare, consume and bind for it.
+    pub(super) fn parse_subscribe(&mut self, frame: &Frame) -> Result<Box<Subscribe>, Fault> {
         let Destination {
             kind,
             exchange,
             key,
-        } = self.destination(frame)?;
-        let tag = tag_of(frame)?;
+        } = self.parse_destination(frame)?;
+        let tag = consumer_tag(frame)?;
         if self.subscriptions.by_tag.contains_key(&tag) {
             let text = format!("A subscription identified by '{tag}' already exists.");
             return Err(Fault::closing("Duplicated subscription identifier", text));
         }
-        let ack = match frame.header("ack") {
-            None | Some("auto") => Ack::Auto,
-            Some("client") => Ack::Cumulative,
-            Some("client-individual") => Ack::Individual,
-            Some(_) => {
-                return Err(Fault::invalid_header(
-                    "ack",
-                    "auto, client or client-individual",
-                ));
-            }
-        };
-        let prefetch = parsed(
+
+        let ack = AckMode::from_frame(frame)?;
+        let prefetch = parse_header(
             "prefetch-count",
             frame.header("prefetch-count"),
             "a number from 0 to 65535",
         )?;
         let arguments = consumer_arguments(frame)?;
-        let mut shape = Some(Shape::of(frame, kind)?);
-        let is_durable = shape.as_ref().is_some_and(|shape| shape.durable);
-        let queue = match (kind, frame.header("x-queue-name"), frame.header("id")) {
-            (Kind::Queue | Kind::ExistingQueue, ..) => {
-                let exists = self
-                    .session
-                    .catalog()
-                    .queue(self.session.vhost(), &key)
-                    .is_some();
-                shape.take_if(|shape| kind == Kind::ExistingQueue || (exists && !shape.is_asked));
-                key.as_str().into()
+        let spec = QueueSpec::from_frame(frame, kind)?;
+
+        let (queue, must_declare) = match kind {
+            Kind::Queue | Kind::ExistingQueue => {
+                let catalog = self.session.catalog();
+                let is_missing = catalog.queue(self.session.vhost(), &key).is_none();
+                let must_declare = kind == Kind::Queue && (is_missing || spec.is_explicit);
+                (key.as_str().into(), must_declare)
             }
-            (_, Some(name), _)
-                if !(1..=LEN_MAX).contains(&name.len()) || name.contains(['\r', '\n']) =>
-            {
+            Kind::Topic | Kind::Exchange => (self.bound_queue_name(frame, &key, &spec)?, true),
+        };
+        let is_bound = matches!(kind, Kind::Topic | Kind::Exchange);
+
+        if prefetch.is_some() {
+            self.subscriptions.prefetch = prefetch;
+        }
+        let default_prefetch = self.session.limits().default_prefetch;
+        let consume = Consume {
+            no_ack: ack == AckMode::Auto,
+            prefetch: self.subscriptions.prefetch.unwrap_or(default_prefetch),
+            arguments,
+            ..Consume::default()
+        };
+        Ok(Box::new(Subscribe {
+            tag,
+            ack,
+            queue,
+            spec: must_declare.then_some(spec),
+            consume: Some(consume),
+            binding: is_bound.then_some(Binding { exchange, key }),
+        }))
+    }
+
+    /// Names the queue of a subscription to a topic or an exchange: as `x-queue-name` says, or
+    /// after the binding `key` and the `id` if it is durable, or else at random.
+    fn bound_queue_name(
+        &mut self,
+        frame: &Frame,
+        key: &str,
+        spec: &QueueSpec,
+    ) -> Result<QueueName, Fault> {
+        if let Some(name) = frame.header("x-queue-name") {
+            if !(1..=LEN_MAX).contains(&name.len()) || name.contains(['\r', '\n']) {
                 return Err(Fault::invalid_header(
                     "x-queue-name",
                     "one line of 1 to 255 bytes",
                 ));
             }
-            (_, Some(name), _) => name.into(),
-            (_, None, Some(id)) if is_durable => durable_name(&key, id).into(),
-            (_, None, None) if is_durable => {
-                return Err(Fault::missing(
-                    "Missing Header",
-                    "A durable SUBSCRIBE",
-                    "id",
-                ));
-            }
-            (_, None, _) => self.session.random_name(SUBSCRIPTION_PREFIX).into(),
-        };
-        self.subscriptions.prefetch = prefetch.or(self.subscriptions.prefetch);
-        let prefetch = self
-            .subscriptions
-            .prefetch
-            .unwrap_or_else(|| self.session.limits().default_prefetch);
-        let consume = Consume {
-            no_ack: ack == Ack::Auto,
-            prefetch,
-            arguments,
-            ..Consume::default()
-        };
-        let binding = matches!(kind, Kind::Topic | Kind::Exchange).then_some((exchange, key));
-        Ok(Box::new(Subscribe {
-            tag,
-            ack,
-            queue,
-            shape,
-            consume: Some(consume),
-            binding,
-        }))
+            return Ok(name.into());
+        }
+        if !spec.durable {
+            return Ok(self.session.random_name(SUBSCRIPTION_PREFIX).into());
+        }
+        match frame.header("id") {
+            Some(id) => Ok(durable_name(key, id).into()),
+            None => Err(Fault::missing_header(
+                "Missing Header",
+                "A durable SUBSCRIBE",
+                "id",
+            )),
+        }
     }
 
-    /// Declares, consumes and binds. In this order an auto-delete queue does not stay behind if the
-    /// exchange is missing.
-    pub(super) fn subscribe(&mut self, subscribe: &mut Subscribe) -> Step {
+    /// Performs the next step of a SUBSCRIBE: declares the queue, consumes it, or binds it. In this
+    /// order an auto-delete queue does not stay behind if the exchange is missing.
+    pub(super) fn subscribe(&mut self, subscribe: &mut Subscribe) -> Result<Progress, Fault> {
         // A durable subscription's queue may be bound already, and must deliver nothing without
-        // that permission.
-        if let (Some(_), Some((exchange, key))) = (&subscribe.consume, &subscribe.binding) {
+        // the permission to bind it.
+        if subscribe.consume.is_some()
+            && let Some(Binding { exchange, key }) = &subscribe.binding
+        {
             let queue = metadata::Destination::Queue(subscribe.queue.clone());
-            if decided(self.session.check(Need::Binding(exchange, &queue, key)))?.is_none() {
-                return Ok(Some(Awaits::Decision));
+            let decision = decided(self.session.check(Need::Binding(exchange, &queue, key)))?;
+            if decision.is_none() {
+                return Ok(Progress::Waiting(Wait::Decision));
             }
         }
-        if let Some(shape) = subscribe.shape.take() {
+
+        if let Some(spec) = subscribe.spec.take() {
             self.session
-                .request(self.channel, shape.declare(&subscribe.queue, true));
+                .request(self.channel, spec.declare(&subscribe.queue, true));
         } else if let Some(consume) = subscribe.consume.take() {
-            if let Some(name) = self.declared.take().filter(|_| subscribe.queue.is_empty()) {
-                subscribe.queue = name;
-            }
-            let consumer =
-                self.session
-                    .consume(self.channel, &subscribe.queue, &subscribe.tag, consume)?;
-            let ack = subscribe.ack;
-            let queue = subscribe.queue.clone();
-            let binding = subscribe.binding.clone();
-            let subscription = Subscription {
-                consumer,
-                ack,
-                queue,
-                binding,
-                unsettled: None,
-                is_ending: false,
+            self.start_consumer(subscribe, consume)?;
+        } else if let Some(binding) = subscribe.binding.take() {
+            let arguments = Table::new();
+            let bind = Request::Bind {
+                source: &binding.exchange,
+                destination: metadata::Destination::Queue(subscribe.queue.clone()),
+                key: &binding.key,
+                arguments: &arguments,
+                is_bound: true,
             };
-            self.subscriptions
-                .by_tag
-                .insert(subscribe.tag.clone(), subscription);
-        } else if let Some((source, key)) = &subscribe.binding.take() {
-            let destination = metadata::Destination::Queue(subscribe.queue.clone());
-            let arguments = &Table::new();
-            self.session.request(
-                self.channel,
-                Request::Bind {
-                    source,
-                    destination,
-                    key,
-                    arguments,
-                    is_bound: true,
-                },
-            );
+            self.session.request(self.channel, bind);
         } else {
-            return Ok(None);
+            return Ok(Progress::Done);
         }
-        Ok(Some(Awaits::Answer))
+        Ok(Progress::Waiting(Wait::Answer))
     }
 
-    pub(super) fn unsubscription(&self, frame: &Frame) -> Result<Box<Unsubscribe>, Fault> {
-        let tag = tag_of(frame)?;
-        let given = |name| flag(name, frame.header(name));
-        let Some(subscription) = self.subscriptions.by_tag.get(&tag) else {
-            let text = format!("there is no subscription '{:.300}'", &tag[WITH_ID.len()..]);
-            return Err(Fault::of_frame("No subscription found", text));
+    /// Asks the session to start a SUBSCRIBE's consumer, and records the subscription.
+    fn start_consumer(&mut self, subscribe: &mut Subscribe, consume: Consume) -> Result<(), Fault> {
+        let declared_queue = self.declared_queue.take();
+        if subscribe.queue.is_empty()
+            && let Some(name) = declared_queue
+        {
+            subscribe.queue = name;
+        }
+
+        let consumer =
+            self.session
+                .consume(self.channel, &subscribe.queue, &subscribe.tag, consume)?;
+        let subscription = Subscription {
+            consumer,
+            ack: subscribe.ack,
+            queue: subscribe.queue.clone(),
+            binding: subscribe.binding.clone(),
+            unsettled: None,
+            is_ending: false,
         };
-        let deletes = given("durable")?.or(given("persistent")?) == Some(true)
-            && subscription.binding.is_some();
-        Ok(Box::new(Unsubscribe { tag, deletes }))
+        self.subscriptions
+            .by_tag
+            .insert(subscribe.tag.clone(), subscription);
+        Ok(())
     }
 
-    /// Deliveries that are on their way still reach the client, and it can settle all that it has.
-    pub(super) fn unsubscribe(
-        &mut self,
-        Unsubscribe { tag, deletes }: &Unsubscribe,
-    ) -> Option<Awaits> {
-        let subscription = self.subscriptions.by_tag.get_mut(tag)?;
-        if !std::mem::replace(&mut subscription.is_ending, true) {
+    /// Validates an UNSUBSCRIBE. With the header `durable` or `persistent`, it also deletes the
+    /// queue that was declared for the subscription.
+    pub(super) fn parse_unsubscribe(&self, frame: &Frame) -> Result<Box<Unsubscribe>, Fault> {
+        let tag = consumer_tag(frame)?;
+        let Some(subscription) = self.subscriptions.by_tag.get(&tag) else {
+            let text = format!(
+                "there is no subscription '{:.300}'",
+                &tag[ID_TAG_PREFIX.len()..]
+            );
+            return Err(Fault::non_closing("No subscription found", text));
+        };
+
+        let durable = parse_flag("durable", frame.header("durable"))?;
+        let persistent = parse_flag("persistent", frame.header("persistent"))?;
+        let is_durable = durable.or(persistent) == Some(true);
+        let deletes_queue = is_durable && subscription.binding.is_some();
+        Ok(Box::new(Unsubscribe { tag, deletes_queue }))
+    }
+
+    /// Performs the next step of an UNSUBSCRIBE: first cancels the consumer, then removes the
+    /// subscription and perhaps deletes its queue. Deliveries that are on their way still reach the
+    /// client, and it can settle all that it has.
+    pub(super) fn unsubscribe(&mut self, unsubscribe: &Unsubscribe) -> Progress {
+        let tag = &unsubscribe.tag;
+        let Some(subscription) = self.subscriptions.by_tag.get_mut(tag) else {
+            return Progress::Done;
+        };
+        if !subscription.is_ending {
+            subscription.is_ending = true;
             self.session
                 .request(self.channel, Request::Cancel(subscription.consumer));
-            return Some(Awaits::Answer);
+            return Progress::Waiting(Wait::Answer);
         }
-        let Subscription {
-            queue, unsettled, ..
-        } = self.subscriptions.by_tag.remove(tag)?;
-        self.subscriptions
-            .ended
-            .extend(unsettled.map(|(first, last)| ((tag.clone(), last), first)));
-        deletes.then(|| {
-            self.session.request(
-                self.channel,
-                Request::DeleteQueue(&queue, Delete::default()),
-            );
-            Awaits::Answer
-        })
+
+        let subscription = self
+            .subscriptions
+            .by_tag
+            .remove(tag)
+            .expect("it was just found");
+        if let Some(TagRange { first, last }) = subscription.unsettled {
+            self.subscriptions.ended.insert((tag.clone(), last), first);
+        }
+        if !unsubscribe.deletes_queue {
+            return Progress::Done;
+        }
+
+        let delete = Request::DeleteQueue(&subscription.queue, Delete::default());
+        self.session.request(self.channel, delete);
+        Progress::Waiting(Wait::Answer)
     }
 
-    /// A client that stayed connected would wait for messages for ever.
+    /// Returns the fault that closes the connection when the broker has ended a consumer, unless
+    /// the client is unsubscribing. A client that stayed connected would wait for messages forever.
     pub(super) fn on_consumer_ended(
         &self,
         tag: &str,
         refusal: Option<Refusal>,
     ) -> Result<(), Fault> {
-        let Some(subscription) = self
-            .subscriptions
-            .by_tag
-            .get(tag)
-            .filter(|it| !it.is_ending)
-        else {
+        let Some(subscription) = self.subscriptions.by_tag.get(tag) else {
             return Ok(());
         };
-        let ended = || {
-            Fault::closing(
-                CANCELLED,
-                format!(
+        if subscription.is_ending {
+            return Ok(());
+        }
+
+        let mut fault = match refusal {
+            Some(refusal) => Fault::from(refusal),
+            None => {
+                let text = format!(
                     "queue '{}' was deleted, or is unreachable",
                     subscription.queue
-                ),
-            )
+                );
+                Fault {
+                    severity: Severity::ClosedByBroker,
+                    ..Fault::closing("Server cancelled subscription", text)
+                }
+            }
         };
-        Err(Fault {
-            subscription: tag.strip_prefix(WITH_ID).map(str::to_owned),
-            ..refusal.map_or_else(ended, Fault::from)
-        })
+        fault.subscription = tag.strip_prefix(ID_TAG_PREFIX).map(str::to_owned);
+        Err(fault)
     }
 
-    /// A subscription ends with the permission for its exchange or its topic.
+    /// Checks again that the user may read from the exchanges and topics of all subscriptions.
+    /// Fails if such a permission was withdrawn.
     pub(super) fn review_bindings(&mut self) -> Result<(), Fault> {
-        for Subscription { queue, binding, .. } in self.subscriptions.by_tag.values() {
-            if let Some((exchange, key)) = binding {
-                self.session.review(Need::Binding(
-                    exchange,
-                    &metadata::Destination::Queue(queue.clone()),
-                    key,
-                ))?;
+        for subscription in self.subscriptions.by_tag.values() {
+            if let Some(Binding { exchange, key }) = &subscription.binding {
+                let queue = metadata::Destination::Queue(subscription.queue.clone());
+                self.session.review(Need::Binding(exchange, &queue, key))?;
             }
         }
         Ok(())
     }
 
+    /// Sends a delivery to the client as a MESSAGE.
     pub(super) fn deliver(&mut self, parcel: Parcel) {
-        let writer = self.writer();
+        let writer = self.frame_writer();
         self.session
             .deliver(self.channel, parcel, |out, tag, delivery_tag, content| {
                 let subscription = self
@@ -395,64 +500,67 @@ impl Connection {
                     .by_tag
                     .get_mut(tag)
                     .expect("each consumer is a subscription");
-                if subscription.ack == Ack::Cumulative {
-                    subscription.unsettled.get_or_insert((delivery_tag, 0)).1 = delivery_tag;
-                }
-                let id = format!("{tag}{SEPARATOR}{}{SEPARATOR}{delivery_tag}", self.name);
+                subscription.record_delivery(delivery_tag);
+
+                let session_name = &self.session_name;
+                let message_id = format!("{tag}{SEPARATOR}{session_name}{SEPARATOR}{delivery_tag}");
                 let mut head = Head::new("MESSAGE");
-                tag.strip_prefix(WITH_ID)
-                    .into_iter()
-                    .for_each(|id| head.add("subscription", id));
+                if let Some(id) = tag.strip_prefix(ID_TAG_PREFIX) {
+                    head.add("subscription", id);
+                }
                 head.add(
                     "destination",
                     destination::of_message(content.exchange, content.routing_key, &self.settings),
                 );
-                head.add("message-id", &id);
+                head.add("message-id", &message_id);
                 head.add("redelivered", content.attempt.is_redelivered);
-                if self.version == Version::V12 && subscription.ack != Ack::Auto {
-                    head.add("ack", &id);
+                if self.version == Version::V12 && subscription.ack != AckMode::Auto {
+                    head.add("ack", &message_id);
                 }
                 add_properties(&mut head, &content.decoded_properties().unwrap_or_default());
+
                 writer.put(out, head, content.body());
             });
     }
 
-    pub(super) fn settlement(&self, frame: &Frame) -> Result<Settlement, Fault> {
-        let name = if self.version == Version::V12 {
+    /// Validates an ACK or NACK.
+    pub(super) fn parse_settlement(&self, frame: &Frame) -> Result<Settlement, Fault> {
+        let id_header = if self.version == Version::V12 {
             "id"
         } else {
             "message-id"
         };
-        let id = frame
-            .header(name)
-            .ok_or_else(|| Fault::missing("Missing header", frame.command(), name))?;
-        // After a reconnect, the delivery tag of an old id would stand for another message.
-        let read = || {
-            let (rest, delivery_tag) = id.rsplit_once(SEPARATOR)?;
-            Some((
-                rest.strip_suffix(&self.name)?.strip_suffix(SEPARATOR)?,
-                delivery_tag.parse().ok()?,
-            ))
+        let Some(id) = frame.header(id_header) else {
+            return Err(Fault::missing_header(
+                "Missing header",
+                frame.command(),
+                id_header,
+            ));
         };
-        let (tag, delivery_tag) = read()
-            .ok_or_else(|| Fault::invalid_header(name, "that of a MESSAGE on this connection"))?;
-        if tag
-            .strip_prefix(WITH_ID)
-            .is_some_and(|id| id.starts_with(TEMP_QUEUE))
-        {
-            return Err(Fault::of_frame(
+        let Some((tag, delivery_tag)) = split_message_id(id, &self.session_name) else {
+            return Err(Fault::invalid_header(
+                id_header,
+                "that of a MESSAGE on this connection",
+            ));
+        };
+
+        let subscription_id = tag.strip_prefix(ID_TAG_PREFIX);
+        if subscription_id.is_some_and(|id| id.starts_with(TEMP_QUEUE)) {
+            return Err(Fault::non_closing(
                 "Subscription not found",
                 "a reply in a /temp-queue/ needs no acknowledgement",
             ));
         }
-        let outcome = match frame.command() {
-            "ACK" => Outcome::Ack,
-            _ if flag("requeue", frame.header("requeue"))?
-                .unwrap_or(self.settings.nack_requeue) =>
-            {
+
+        let outcome = if frame.command() == "ACK" {
+            Outcome::Ack
+        } else {
+            let requeue = parse_flag("requeue", frame.header("requeue"))?;
+            if requeue.unwrap_or(self.settings.nack_requeue) {
                 Outcome::Release
+            } else {
+                Outcome::Decline
             }
-            _ => Outcome::Decline,
         };
         Ok(Settlement {
             tag: tag.to_owned(),
@@ -461,15 +569,13 @@ impl Connection {
         })
     }
 
-    pub(super) fn settle(
-        &mut self,
-        Settlement {
-            tag,
-            delivery_tag,
-            outcome,
-        }: &Settlement,
-    ) -> Result<(), Fault> {
-        let tags = self.subscriptions.take_through(tag, *delivery_tag);
-        Ok(self.session.settle(self.channel, tags, *outcome, None)?)
+    /// Settles the deliveries that an ACK or NACK stands for.
+    pub(super) fn settle(&mut self, settlement: &Settlement) -> Result<(), Fault> {
+        let tags = self
+            .subscriptions
+            .take_settled(&settlement.tag, settlement.delivery_tag);
+        self.session
+            .settle(self.channel, tags, settlement.outcome, None)?;
+        Ok(())
     }
 }

@@ -16,6 +16,7 @@ use crate::fault::Fault;
 #[derive(Default)]
 pub(super) struct Transactions {
     by_name: BTreeMap<String, Transaction>,
+    /// The estimated memory of all open transactions.
     bytes: usize,
 }
 
@@ -23,7 +24,7 @@ pub(super) struct Transactions {
 struct Transaction {
     sends: Vec<Task>,
     settlements: Vec<Task>,
-    /// Its part of [`Transactions::bytes`].
+    /// The transaction's estimated memory, which is part of [`Transactions::bytes`].
     bytes: usize,
 }
 
@@ -33,21 +34,28 @@ impl Transactions {
     }
 
     fn remove(&mut self, name: &str) -> Result<Transaction, Fault> {
-        self.by_name
+        let transaction = self
+            .by_name
             .remove(name)
-            .inspect(|removed| self.bytes -= removed.bytes)
-            .ok_or_else(|| unknown(name))
+            .ok_or_else(|| unknown_transaction(name))?;
+        self.bytes -= transaction.bytes;
+        Ok(transaction)
     }
 
-    /// Counts more memory for a transaction.
+    /// Adds `bytes` to the memory of the transaction `name`, and returns the transaction. Fails if
+    /// it is not open, or if all open transactions together now exceed `bytes_max`.
     fn grow(
         &mut self,
         name: &str,
         bytes: usize,
         bytes_max: usize,
     ) -> Result<&mut Transaction, Fault> {
-        let transaction = self.by_name.get_mut(name).ok_or_else(|| unknown(name))?;
-        (transaction.bytes, self.bytes) = (transaction.bytes + bytes, self.bytes + bytes);
+        let transaction = self
+            .by_name
+            .get_mut(name)
+            .ok_or_else(|| unknown_transaction(name))?;
+        transaction.bytes += bytes;
+        self.bytes += bytes;
         if self.bytes > bytes_max {
             return Err(too_large(format!(
                 "open transactions of {} bytes exceed the maximum of {bytes_max}",
@@ -58,14 +66,14 @@ impl Transactions {
     }
 }
 
-fn name_of(frame: &Frame) -> Result<&str, Fault> {
+fn transaction_name(frame: &Frame) -> Result<&str, Fault> {
     frame
         .header("transaction")
-        .ok_or_else(|| Fault::missing("Missing transaction", frame.command(), "transaction"))
+        .ok_or_else(|| Fault::missing_header("Missing transaction", frame.command(), "transaction"))
 }
 
-fn unknown(name: &str) -> Fault {
-    Fault::of_frame(
+fn unknown_transaction(name: &str) -> Fault {
+    Fault::non_closing(
         "Bad transaction",
         format!("Invalid transaction identifier: \"{name:.300}\""),
     )
@@ -76,10 +84,11 @@ fn too_large(text: String) -> Fault {
 }
 
 impl Connection {
+    /// Opens the transaction that a BEGIN names.
     pub(super) fn begin(&mut self, frame: &Frame) -> Result<Action, Fault> {
-        let name = name_of(frame)?;
+        let name = transaction_name(frame)?;
         if self.transactions.by_name.contains_key(name) {
-            return Err(Fault::of_frame(
+            return Err(Fault::non_closing(
                 "Bad transaction",
                 format!("\"{name:.300}\" was open already, and is aborted"),
             ));
@@ -95,7 +104,8 @@ impl Connection {
         Ok(Action::Done)
     }
 
-    pub(super) fn hold_back(&mut self, name: &str, task: Task) -> Result<(), Fault> {
+    /// Keeps the task of a SEND, ACK or NACK until the transaction `name` is committed.
+    pub(super) fn add_to_transaction(&mut self, name: &str, task: Task) -> Result<(), Fault> {
         let limits = self.session.limits();
         let count_max = limits.transaction_messages_max;
         let bytes_max = limits.transaction_bytes_max;
@@ -112,33 +122,38 @@ impl Connection {
         Ok(())
     }
 
+    /// Queues the tasks of the transaction that a COMMIT names: first its SENDs, then its ACKs and
+    /// NACKs.
     pub(super) fn commit(&mut self, frame: &Frame) -> Result<Action, Fault> {
-        let Transaction {
-            sends, settlements, ..
-        } = self.transactions.remove(name_of(frame)?)?;
-        let is_awaited = !settlements.is_empty() || frame.header("receipt").is_some();
-        let wait = Task {
-            action: Action::AwaitConfirms(self.sends.next()),
-            receipt: None,
-            bytes: 0,
-        };
-        sends
-            .into_iter()
-            .chain(is_awaited.then_some(wait))
-            .chain(settlements)
-            .for_each(|task| self.push(task));
+        let transaction = self.transactions.remove(transaction_name(frame)?)?;
+        let first_number = self.sends.next_number();
+
+        for task in transaction.sends {
+            self.push_task(task);
+        }
+        // Neither a settlement nor the RECEIPT may precede the confirms of the messages.
+        if !transaction.settlements.is_empty() || frame.header("receipt").is_some() {
+            self.push_task(Task {
+                action: Action::AwaitConfirms(first_number),
+                receipt: None,
+                bytes: 0,
+            });
+        }
+        for task in transaction.settlements {
+            self.push_task(task);
+        }
         Ok(Action::Done)
     }
 
+    /// Discards the transaction that the frame names, with its tasks.
     pub(super) fn abort(&mut self, frame: &Frame) -> Result<Action, Fault> {
-        self.transactions
-            .remove(name_of(frame)?)
-            .map(|_| Action::Done)
+        self.transactions.remove(transaction_name(frame)?)?;
+        Ok(Action::Done)
     }
 
-    /// Aborts the transaction of a refused frame. Its COMMIT may be on its way already, and must
-    /// not perform the rest.
-    pub(super) fn spoil_transaction(&mut self, frame: &Frame) {
+    /// Aborts the transaction of a refused frame, if it has one. The COMMIT may be on its way
+    /// already, and must not perform the transaction's other frames.
+    pub(super) fn abort_transaction_of(&mut self, frame: &Frame) {
         let _none_was_open = self.abort(frame);
     }
 }

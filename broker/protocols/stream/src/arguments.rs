@@ -3,49 +3,68 @@
 
 use warren_model::types::{ShortStr, Table, Value};
 
-/// The arguments that a client can set, under their names without `x-`. The value says whether one
-/// is a number.
-pub(crate) const KEYS: [(&str, bool); 6] = [
-    ("x-max-length-bytes", true),
-    ("x-max-age", false),
-    ("x-stream-max-segment-size-bytes", true),
-    ("x-initial-cluster-size", true),
-    ("x-queue-leader-locator", false),
-    ("x-stream-filter-size-bytes", true),
+/// The type of a stream argument's value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ArgumentType {
+    Number,
+    Text,
+}
+
+/// The queue arguments that a client can set for a new stream. It names them without the `x-`.
+pub(crate) const STREAM_ARGUMENTS: [(&str, ArgumentType); 6] = [
+    ("x-max-length-bytes", ArgumentType::Number),
+    ("x-max-age", ArgumentType::Text),
+    ("x-stream-max-segment-size-bytes", ArgumentType::Number),
+    ("x-initial-cluster-size", ArgumentType::Number),
+    ("x-queue-leader-locator", ArgumentType::Text),
+    ("x-stream-filter-size-bytes", ArgumentType::Number),
 ];
 
-/// A stream's arguments, from the `setting` for each of [`KEYS`]. The error names one that is not a
-/// number.
-pub(crate) fn arguments<'a>(setting: impl Fn(&str) -> Option<&'a str>) -> Result<Table, String> {
+/// The value that was given for a numeric argument is not a number.
+#[derive(Debug, thiserror::Error)]
+#[error("{key} must be a number, and is '{value:.50}'")]
+pub(crate) struct NotANumber {
+    key: &'static str,
+    value: String,
+}
+
+/// Builds the queue arguments of a new stream. `value_of` returns the value, if any, that was given
+/// for a key of [`STREAM_ARGUMENTS`].
+pub(crate) fn stream_arguments<'a>(
+    value_of: impl Fn(&str) -> Option<&'a str>,
+) -> Result<Table, NotANumber> {
     let mut table = Table::new();
     table.insert("x-queue-type", "stream");
-    for (key, is_number) in KEYS {
-        let Some(text) = setting(key) else { continue };
-        let number = || {
-            text.parse::<i64>()
-                .map_err(|_| format!("{key} must be a number, and is '{text:.50}'"))
+
+    for (key, argument_type) in STREAM_ARGUMENTS {
+        let Some(text) = value_of(key) else {
+            continue;
         };
-        table.insert(
-            key,
-            if is_number {
-                Value::from(number()?)
-            } else {
-                text.to_owned().into()
+        let value = match argument_type {
+            ArgumentType::Text => Value::from(text.to_owned()),
+            ArgumentType::Number => match text.parse::<i64>() {
+                Ok(number) => Value::from(number),
+                Err(_) => {
+                    return Err(NotANumber {
+                        key,
+                        value: text.to_owned(),
+                    });
+                }
             },
-        );
+        };
+        table.insert(key, value);
     }
     Ok(table)
 }
 
-/// Properties as operators see them, without those whose keys have more than 255 bytes.
-pub(crate) fn table(properties: &[(&str, &str)]) -> Table {
+/// Converts a client's properties to the table that operators see. Skips those whose keys have more
+/// than 255 bytes.
+pub(crate) fn properties_table(properties: &[(&str, &str)]) -> Table {
     properties
         .iter()
         .filter_map(|(key, value)| {
-            Some((
-                key.parse::<ShortStr>().ok()?,
-                Value::from((*value).to_owned()),
-            ))
+            let key = key.parse::<ShortStr>().ok()?;
+            Some((key, Value::from((*value).to_owned())))
         })
         .collect()
 }

@@ -51,7 +51,28 @@ pub mod key {
     pub const RESPONSE: u16 = 0x8000;
 }
 
-/// The codes that the broker sends.
+/// The types of an offset specification, which says where a subscription starts.
+pub mod offset_type {
+    /// No specification. Only the response to ConsumerUpdate may have this.
+    pub const NONE: u16 = 0;
+    /// The stream's first message.
+    pub const FIRST: u16 = 1;
+    /// The stream's last chunk.
+    pub const LAST: u16 = 2;
+    /// The next message that is published.
+    pub const NEXT: u16 = 3;
+    /// The offset that follows the type.
+    pub const OFFSET: u16 = 4;
+    /// The time that follows the type, in milliseconds since 1970.
+    pub const TIMESTAMP: u16 = 5;
+}
+
+/// The length of the field with which each frame begins. That field holds the length of the rest.
+pub(crate) const SIZE_FIELD_LEN: usize = 4;
+/// The length of the field that precedes the message in an entry which is not a sub-entry.
+pub(crate) const ENTRY_SIZE_FIELD_LEN: usize = 4;
+
+/// The response codes that the broker sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub enum Code {
@@ -94,13 +115,13 @@ pub enum Flaw {
     #[error("ends within a field")]
     Truncated,
     #[error("goes on after its last field")]
-    Overlong,
+    TrailingBytes,
     #[error("has a string that is not UTF-8")]
-    Text,
+    NotUtf8,
     #[error("has a list of more than {ITEMS_MAX} items")]
-    TooMany,
+    TooManyItems,
     #[error("has the unknown offset type {0}")]
-    Start(u16),
+    UnknownOffsetType(u16),
     #[error("has a chunk that does not match its checksum")]
     Checksum,
 }
@@ -108,16 +129,16 @@ pub enum Flaw {
 /// Pairs of keys and values.
 pub type Map<'a> = Vec<(&'a str, &'a str)>;
 
-/// The value of a key in a map.
-pub fn get<'a>(map: &[(&str, &'a str)], key: &str) -> Option<&'a str> {
+/// The value of a key in a map. If the key occurs several times, its last value counts.
+pub fn map_value<'a>(map: &[(&str, &'a str)], key: &str) -> Option<&'a str> {
     map.iter()
         .rfind(|(other, _)| *other == key)
         .map(|(_, value)| *value)
 }
 
-/// Identifies a request in its response.
+/// What a response repeats of its request, so that the client can match the two.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Asked {
+pub struct RequestId {
     pub key: u16,
     pub correlation: u32,
 }
@@ -125,7 +146,7 @@ pub struct Asked {
 /// A frame from a client.
 #[derive(Debug, PartialEq)]
 pub enum Frame<'a> {
-    Request(Asked, Request<'a>),
+    Request(RequestId, Request<'a>),
     Publish {
         publisher: u8,
         entries: Entries<'a>,
@@ -145,12 +166,12 @@ pub enum Frame<'a> {
     },
     Heartbeat,
     /// The response to ConsumerUpdate. Without a start, that of the subscription applies.
-    Updated {
+    ConsumerUpdateResponse {
         correlation: u32,
         start: Option<At>,
     },
     /// The response to Close.
-    Closed,
+    CloseResponse,
 }
 
 /// A frame that gets a response.
@@ -187,13 +208,7 @@ pub enum Request<'a> {
         stream: &'a str,
     },
     DeletePublisher(u8),
-    Subscribe {
-        id: u8,
-        stream: &'a str,
-        start: At,
-        credit: u16,
-        properties: Map<'a>,
-    },
+    Subscribe(Subscribe<'a>),
     Unsubscribe(u8),
     QuerySequence {
         name: &'a str,
@@ -203,85 +218,103 @@ pub enum Request<'a> {
         name: &'a str,
         stream: &'a str,
     },
+    /// Asks for the first and last offsets of the stream with this name.
     Stats(&'a str),
+    /// Asks at which offset a subscription to this stream with this start would begin.
     ResolveOffset(&'a str, At),
 }
 
+/// The fields of a Subscribe request.
+#[derive(Debug, PartialEq)]
+pub struct Subscribe<'a> {
+    /// The id that the client has chosen for the subscription.
+    pub id: u8,
+    pub stream: &'a str,
+    pub start: At,
+    /// How many chunks the client takes at first.
+    pub credit: u16,
+    pub properties: Map<'a>,
+}
+
 impl<'a> Frame<'a> {
-    /// Decodes a frame without its length.
+    /// Decodes a client's frame, which is given without its size field.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key or the version is unknown, or if the fields do not fill the frame exactly.
     pub fn decode(frame: &'a [u8]) -> Result<Self, Error> {
         let mut fields = Reader(frame);
         let key = fields.u16().map_err(|flaw| Error::Malformed(0, flaw))?;
         let malformed = |flaw| Error::Malformed(key, flaw);
         let version = fields.u16().map_err(malformed)?;
-        let is_known = version == 1 || (key, version) == (key::PUBLISH, 2);
-        let frame = is_known
-            .then(|| Self::read(key, version, &mut fields))
-            .transpose()
-            .map_err(malformed)?;
-        let frame = frame.flatten().ok_or(Error::Unknown(key, version))?;
-        if fields.0.is_empty() {
-            Ok(frame)
-        } else {
-            Err(malformed(Flaw::Overlong))
+
+        let is_known_version = version == 1 || (key == key::PUBLISH && version == 2);
+        if !is_known_version {
+            return Err(Error::Unknown(key, version));
         }
+        let Some(frame) = Self::read(key, version, &mut fields).map_err(malformed)? else {
+            return Err(Error::Unknown(key, version));
+        };
+        if !fields.is_empty() {
+            return Err(malformed(Flaw::TrailingBytes));
+        }
+        Ok(frame)
     }
 
+    /// Reads the fields that follow the version. Returns `None` if no client sends this key.
     fn read(key: u16, version: u16, fields: &mut Reader<'a>) -> Result<Option<Self>, Flaw> {
-        Ok(Some(match (key & !key::RESPONSE, key >= key::RESPONSE) {
-            (key::PUBLISH, false) => Self::Publish {
+        const TUNE_RESPONSE: u16 = key::TUNE | key::RESPONSE;
+        const CONSUMER_UPDATE_RESPONSE: u16 = key::CONSUMER_UPDATE | key::RESPONSE;
+        const CLOSE_RESPONSE: u16 = key::CLOSE | key::RESPONSE;
+
+        let frame = match key {
+            key::PUBLISH => Self::Publish {
                 publisher: fields.u8()?,
                 entries: Entries::read(version, fields)?,
             },
-            (key::CREDIT, false) => Self::Credit {
+            key::CREDIT => Self::Credit {
                 subscription: fields.u8()?,
                 credit: fields.u16()?,
             },
-            (key::STORE_OFFSET, false) => Self::StoreOffset {
+            key::STORE_OFFSET => Self::StoreOffset {
                 name: fields.str()?,
                 stream: fields.str()?,
                 offset: fields.u64()?,
             },
-            (key::TUNE, _) => Self::Tune {
+            key::TUNE | TUNE_RESPONSE => Self::Tune {
                 frame_max: fields.u32()?,
                 heartbeat_s: fields.u32()?,
             },
-            (key::HEARTBEAT, false) => Self::Heartbeat,
-            (key::CONSUMER_UPDATE, true) => {
+            key::HEARTBEAT => Self::Heartbeat,
+            CONSUMER_UPDATE_RESPONSE => {
                 let correlation = fields.u32()?;
                 let _code = fields.u16()?;
-                let start = fields.start()?;
+                let start = fields.optional_start()?;
                 // Some clients send an offset whatever its type is.
-                fields.0 = &[];
-                Self::Updated { correlation, start }
+                fields.take_all();
+                Self::ConsumerUpdateResponse { correlation, start }
             }
-            (key::CLOSE, true) => {
-                fields.0 = &[];
-                Self::Closed
+            CLOSE_RESPONSE => {
+                fields.take_all();
+                Self::CloseResponse
             }
-            (1..=key::RESOLVE_OFFSET, false) => {
-                let asked = Asked {
-                    key,
-                    correlation: fields.u32()?,
+            key::DECLARE_PUBLISHER..=key::RESOLVE_OFFSET => {
+                let correlation = fields.u32()?;
+                let Some(request) = Request::read(key, fields)? else {
+                    return Ok(None);
                 };
-                return Ok(Request::read(key, fields)?.map(|request| Self::Request(asked, request)));
+                Self::Request(RequestId { key, correlation }, request)
             }
             _ => return Ok(None),
-        }))
+        };
+        Ok(Some(frame))
     }
 }
 
 impl<'a> Request<'a> {
+    /// Reads the fields that follow the correlation id. Returns `None` if no request has this key.
     fn read(key: u16, fields: &mut Reader<'a>) -> Result<Option<Self>, Flaw> {
-        let start = |fields: &mut Reader<'_>| fields.start()?.ok_or(Flaw::Start(0));
-        let optional_map = |fields: &mut Reader<'a>| {
-            if fields.0.is_empty() {
-                Ok(Map::new())
-            } else {
-                fields.map()
-            }
-        };
-        Ok(Some(match key {
+        let request = match key {
             key::PEER_PROPERTIES => Self::PeerProperties(fields.map()?),
             key::SASL_HANDSHAKE => Self::SaslHandshake,
             key::SASL_AUTHENTICATE => Self::SaslAuthenticate {
@@ -289,17 +322,11 @@ impl<'a> Request<'a> {
                 response: fields.bytes()?,
             },
             key::OPEN => Self::Open(fields.str()?),
-            key::CLOSE => Self::Close(fields.u16().and_then(|_code| fields.str())?),
-            key::COMMAND_VERSIONS => {
-                let versions =
-                    fields.list(|fields| Ok([fields.u16()?, fields.u16()?, fields.u16()?]))?;
-                Self::CommandVersions(
-                    versions
-                        .iter()
-                        .find(|[key, ..]| *key == key::DELIVER)
-                        .map_or(1, |[.., max]| *max),
-                )
+            key::CLOSE => {
+                let _code = fields.u16()?;
+                Self::Close(fields.str()?)
             }
+            key::COMMAND_VERSIONS => Self::CommandVersions(read_deliver_version_max(fields)?),
             key::CREATE => Self::Create(fields.str()?, fields.map()?),
             key::DELETE => Self::Delete(fields.str()?),
             key::METADATA => Self::Metadata(fields.list(Reader::str)?),
@@ -321,13 +348,13 @@ impl<'a> Request<'a> {
                 stream: fields.str()?,
             },
             key::DELETE_PUBLISHER => Self::DeletePublisher(fields.u8()?),
-            key::SUBSCRIBE => Self::Subscribe {
+            key::SUBSCRIBE => Self::Subscribe(Subscribe {
                 id: fields.u8()?,
                 stream: fields.str()?,
-                start: start(fields)?,
+                start: fields.start()?,
                 credit: fields.u16()?,
-                properties: optional_map(fields)?,
-            },
+                properties: fields.optional_map()?,
+            }),
             key::UNSUBSCRIBE => Self::Unsubscribe(fields.u8()?),
             key::QUERY_SEQUENCE => Self::QuerySequence {
                 name: fields.str()?,
@@ -340,36 +367,56 @@ impl<'a> Request<'a> {
             key::STATS => Self::Stats(fields.str()?),
             key::RESOLVE_OFFSET => {
                 let stream = fields.str()?;
-                let start = start(fields)?;
-                let _properties = optional_map(fields)?;
+                let start = fields.start()?;
+                let _properties = fields.optional_map()?;
                 Self::ResolveOffset(stream, start)
             }
             _ => return Ok(None),
-        }))
+        };
+        Ok(Some(request))
     }
 }
 
-/// The publishing ids and the entries of a Publish frame, which are all complete.
+/// Reads a client's list of commands with their versions, and returns its highest version of
+/// Deliver. That is 1 if the list does not name Deliver.
+fn read_deliver_version_max(fields: &mut Reader<'_>) -> Result<u16, Flaw> {
+    let commands = fields.list(|fields| {
+        let key = fields.u16()?;
+        let _version_min = fields.u16()?;
+        let version_max = fields.u16()?;
+        Ok((key, version_max))
+    })?;
+    let deliver = commands.iter().find(|(key, _)| *key == key::DELIVER);
+    Ok(deliver.map_or(1, |(_, version_max)| *version_max))
+}
+
+/// Iterates over the entries of a Publish frame, each with its publishing id. Decoding the frame
+/// has verified that all are complete.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entries<'a> {
-    rest: Reader<'a>,
+    unread: Reader<'a>,
+    /// Whether a filter value precedes each entry, as in version 2 of Publish.
     has_filter_values: bool,
 }
 
 impl<'a> Entries<'a> {
+    /// Takes the rest of a Publish frame, and checks that it has exactly as many entries as it
+    /// announces.
     fn read(version: u16, fields: &mut Reader<'a>) -> Result<Self, Flaw> {
         let count = fields.u32()?;
         let entries = Self {
-            rest: Reader(std::mem::take(&mut fields.0)),
+            unread: Reader(fields.take_all()),
             has_filter_values: version == 2,
         };
-        let mut checked = entries.clone();
-        (0..count).try_for_each(|_| checked.next().map(drop).ok_or(Flaw::Truncated))?;
-        if checked.rest.0.is_empty() {
-            Ok(entries)
-        } else {
-            Err(Flaw::Overlong)
+
+        let mut unchecked = entries.clone();
+        for _ in 0..count {
+            unchecked.next().ok_or(Flaw::Truncated)?;
         }
+        if !unchecked.unread.is_empty() {
+            return Err(Flaw::TrailingBytes);
+        }
+        Ok(entries)
     }
 }
 
@@ -378,27 +425,39 @@ impl<'a> Iterator for Entries<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        let id = self.rest.u64().ok()?;
+        let publishing_id = self.unread.u64().ok()?;
         let filter_value = if self.has_filter_values {
-            self.rest.short_bytes().ok()?
+            self.unread.short_bytes().ok()?
         } else {
             &[]
         };
+        let entry = Entry::take(&mut self.unread.0)?;
         Some((
-            id,
+            publishing_id,
             Entry {
                 filter_value,
-                ..Entry::take(&mut self.rest.0)?
+                ..entry
             },
         ))
     }
 }
 
-/// Reads the fields of a frame. It has those that are left.
+/// Reads the fields of a frame in order. It holds the bytes that are not read yet. Each method
+/// fails with [`Flaw::Truncated`] if those end within its field. A string, byte array or list with
+/// a negative length is read as an empty one.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Consumes all bytes that are left.
+    fn take_all(&mut self) -> &'a [u8] {
+        std::mem::take(&mut self.0)
+    }
+
     #[inline]
     fn take(&mut self, len: usize) -> Result<&'a [u8], Flaw> {
         self.0.split_off(..len).ok_or(Flaw::Truncated)
@@ -432,56 +491,83 @@ impl<'a> Reader<'a> {
     }
 
     pub fn str(&mut self) -> Result<&'a str, Flaw> {
-        str::from_utf8(self.short_bytes()?).map_err(|_| Flaw::Text)
+        str::from_utf8(self.short_bytes()?).map_err(|_| Flaw::NotUtf8)
     }
 
+    /// Reads bytes with a 32-bit length.
     fn bytes(&mut self) -> Result<&'a [u8], Flaw> {
         let len = self.u32()?.cast_signed();
         self.take(len.try_into().unwrap_or(0))
     }
 
+    /// Reads a list of at most [`ITEMS_MAX`] items, each with `read_item`.
     pub fn list<T>(
         &mut self,
-        mut item: impl FnMut(&mut Self) -> Result<T, Flaw>,
+        mut read_item: impl FnMut(&mut Self) -> Result<T, Flaw>,
     ) -> Result<Vec<T>, Flaw> {
-        match self.u32()?.cast_signed().try_into().unwrap_or(0) {
-            len @ ..=ITEMS_MAX => (0..len).map(|_| item(self)).collect(),
-            _ => Err(Flaw::TooMany),
+        let len = usize::try_from(self.u32()?.cast_signed()).unwrap_or(0);
+        if len > ITEMS_MAX {
+            return Err(Flaw::TooManyItems);
         }
+        (0..len).map(|_| read_item(self)).collect()
     }
 
+    /// Reads a list of pairs of strings.
     pub fn map(&mut self) -> Result<Map<'a>, Flaw> {
         self.list(|fields| Ok((fields.str()?, fields.str()?)))
     }
 
-    /// Where to begin reading; `None` for the type 0.
-    fn start(&mut self) -> Result<Option<At>, Flaw> {
-        Ok(Some(match self.u16()? {
-            0 => return Ok(None),
-            1 => At::First(true),
-            2 => At::Last(true),
-            3 => At::Next(true),
-            4 => At::Offset(self.u64()?),
-            5 => At::TimeMs(self.u64()?.cast_signed().max(0).cast_unsigned()),
-            other => return Err(Flaw::Start(other)),
-        }))
+    /// Reads a map that a client may omit at the end of a frame.
+    fn optional_map(&mut self) -> Result<Map<'a>, Flaw> {
+        if self.is_empty() {
+            Ok(Map::new())
+        } else {
+            self.map()
+        }
+    }
+
+    /// Reads an offset specification, which says where to begin reading a stream.
+    fn start(&mut self) -> Result<At, Flaw> {
+        self.optional_start()?
+            .ok_or(Flaw::UnknownOffsetType(offset_type::NONE))
+    }
+
+    /// Reads an offset specification that may have the type [`offset_type::NONE`].
+    fn optional_start(&mut self) -> Result<Option<At>, Flaw> {
+        let start = match self.u16()? {
+            offset_type::NONE => return Ok(None),
+            offset_type::FIRST => At::First(true),
+            offset_type::LAST => At::Last(true),
+            offset_type::NEXT => At::Next(true),
+            offset_type::OFFSET => At::Offset(self.u64()?),
+            offset_type::TIMESTAMP => {
+                // The field is signed. A time before 1970 is as good as 1970.
+                let time_ms = self.u64()?.cast_signed();
+                At::TimeMs(time_ms.max(0).cast_unsigned())
+            }
+            other => return Err(Flaw::UnknownOffsetType(other)),
+        };
+        Ok(Some(start))
     }
 }
 
-/// Appends one frame to a buffer. It completes the frame when it is dropped.
+/// Appends one frame to a buffer. Dropping the writer completes the frame, by filling in its size
+/// field.
 pub struct Writer<'a> {
     out: &'a mut BytesMut,
+    /// Where the frame begins in `out`.
     start: usize,
-    /// How many bytes of the frame the caller appends afterwards.
-    pub following: usize,
+    /// How many more bytes of the frame the caller appends after dropping the writer.
+    pub trailing_len: usize,
 }
 
 impl<'a> Writer<'a> {
+    /// Begins a frame with this key and version at the end of `out`.
     pub fn new(out: &'a mut BytesMut, key: u16, version: u16) -> Self {
         let mut frame = Self {
             start: out.len(),
             out,
-            following: 0,
+            trailing_len: 0,
         };
         frame.u32(0).u16(key).u16(version);
         frame
@@ -511,7 +597,7 @@ impl<'a> Writer<'a> {
         self.raw(&value.to_be_bytes())
     }
 
-    /// Cuts off what is too long for the protocol.
+    /// Appends a string with its 16-bit length. A string that is too long for that is cut off.
     pub fn str(&mut self, text: &str) -> &mut Self {
         let text = warren_model::types::short_str::cut_to(text, i16::MAX as usize);
         self.u16(text.len() as u16).raw(text.as_bytes())
@@ -540,7 +626,7 @@ impl<'a> Writer<'a> {
 
 impl Drop for Writer<'_> {
     fn drop(&mut self) {
-        let len = self.out.len() - self.start - 4 + self.following;
+        let len = self.out.len() - self.start - SIZE_FIELD_LEN + self.trailing_len;
         (&mut self.out[self.start..]).put_u32(len as u32);
     }
 }

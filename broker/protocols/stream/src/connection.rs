@@ -13,18 +13,20 @@ use warren_directory::statistics::ClientGauges;
 use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Access, Kind, Queue};
 use warren_model::output::Sink as _;
+use warren_proto::GroupId;
 use warren_session::session::describe::Details;
 use warren_session::session::{
     Buffered, End, Event, FrameReader, Measured, Name, Need, Performed, Phase, Protocol, Reason,
     Refusal, Session, read_frames,
 };
 
-pub(crate) use self::listed::Listed;
+pub(crate) use self::listed::Listing;
+use self::opening::Login;
 use self::publish::Publishers;
-use self::query::Queries;
+use self::query::{ProbeOutcome, Queries};
 use self::subscribe::Subscription;
 use crate::NAME;
-use crate::codec::{Asked, Code, Frame, Request, Writer, key};
+use crate::codec::{Code, Frame, Request, RequestId, SIZE_FIELD_LEN, Writer, key, offset_type};
 use crate::settings::Settings;
 
 pub(crate) mod listed;
@@ -36,16 +38,16 @@ mod topology;
 
 /// The longest name of a producer, a stored offset or a consumer group, as in RabbitMQ.
 const NAME_LEN_MAX: usize = 255;
-/// What a frame may have beside its one message, if frames have no size limit of their own.
+/// By how many bytes a frame may exceed the size limit for a message, if frames have no size limit
+/// of their own.
 const FRAME_OVERHEAD_MAX: u64 = 64 << 10;
-/// The length of the field with which each frame begins. It holds the length of the rest.
-const SIZE_FIELD_LEN: usize = 4;
 /// The most frames before the virtual host is open. Clients need five.
 const OPENING_FRAMES_MAX: u8 = 16;
-/// How soon a request is looked at again that waits because the client does not read its responses.
-const UNREAD_POLL_MS: u64 = 10;
-/// The cost of a request, and of each 16 bytes of its response, in steps of a turn's work.
+/// How often a stalled connection checks whether there is room for a response again.
+const STALL_POLL_MS: u64 = 10;
+/// How many steps of the session's work budget a request costs, without its response.
 const REQUEST_STEPS: usize = 20;
+/// How many bytes of a response cost one step of the session's work budget.
 const BYTES_PER_STEP: usize = 16;
 
 /// The protocol state of one client connection.
@@ -53,69 +55,81 @@ pub struct Connection {
     session: Session,
     settings: Arc<Settings>,
     channel: ChannelId,
-    /// The SASL mechanism and the user name of the login.
-    login: (String, Option<String>),
-    opening_frames: u8,
+    login: Login,
+    /// How many frames other than heartbeats the client has sent before its virtual host was open.
+    opening_frame_count: u8,
     /// The size limit for frames that Tune has agreed on; 0: none.
     frame_max: u32,
     /// The version of Deliver that the client gets.
     deliver_version: u16,
-    /// The bytes that have stayed in the input.
+    /// How many bytes of the input are not consumed yet.
     input_len: usize,
-    /// Whether their first frame is a request that waits until there is room for its response.
+    /// Whether the first frame in the input is a request that waits for room for its response.
     is_stalled: bool,
     /// What the session has yet to answer. All frames wait for it.
-    awaits: Option<Awaits>,
+    wait: Option<Wait>,
     /// The response that is due when the session has ended.
-    last_response: Option<(Asked, Code)>,
+    last_response: Option<(RequestId, Code)>,
     publishers: Publishers,
+    /// The subscriptions, by the ids that the client has chosen.
     subscriptions: BTreeMap<u8, Subscription>,
     /// The correlation id of the latest request to the client.
-    correlation: u32,
+    last_correlation: u32,
     queries: Queries,
     /// Whether the log has said that one of the client's offsets was not stored. It does so once.
-    has_lost_offset: bool,
+    has_logged_lost_offset: bool,
 }
 
-enum Awaits {
-    /// A step of the opening, or a new token.
-    Login(Asked),
+/// The answer of the session that a connection waits for, with the client's request for it.
+enum Wait {
+    /// The outcome of a login, of opening the virtual host, or of renewing a token.
+    Login(RequestId),
     /// A change of the metadata, whose success is answered with this code.
-    Change(Asked, Code),
-    /// The stream of the new publisher with this id.
-    Publisher(Asked, u8),
-    /// The start of this subscription's consumer. Without a request, it is a group's member that
-    /// has become active.
-    Consumer(Option<Asked>, u8),
-    /// The start of a consumer that looks for a time.
+    Change(RequestId, Code),
+    /// The answer from the stream of the new publisher with this id.
+    Publisher(RequestId, u8),
+    /// The start of a consumer for the subscription with this id. There is no request if the
+    /// subscription is a member of a consumer group that has become active.
+    Consumer(Option<RequestId>, u8),
+    /// The start of a probe: a consumer that finds the offset for a time.
     Probe,
 }
 
 /// Why a frame is not performed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stop {
-    /// It has to wait, and has changed nothing.
-    Later,
+enum NotPerformed {
+    /// The frame has changed nothing. It stays in the input, and is tried again later.
+    Postponed,
+    /// The frame is refused with this code.
     Refused(Code),
 }
 
-impl From<Code> for Stop {
+impl From<Code> for NotPerformed {
     fn from(code: Code) -> Self {
         Self::Refused(code)
     }
 }
 
-impl From<Refusal> for Stop {
+impl From<Refusal> for NotPerformed {
     fn from(refusal: Refusal) -> Self {
         if refusal.reason == Reason::Undecided {
-            Self::Later
+            Self::Postponed
         } else {
-            Self::Refused(code_of(&refusal))
+            Self::Refused(refusal_code(&refusal))
         }
     }
 }
 
-fn code_of(refusal: &Refusal) -> Code {
+/// The response code for the session's answer to a request.
+fn answer_code(answer: &Result<(), Refusal>) -> Code {
+    match answer {
+        Ok(()) => Code::Ok,
+        Err(refusal) => refusal_code(refusal),
+    }
+}
+
+/// The response code for a refusal by the session.
+fn refusal_code(refusal: &Refusal) -> Code {
     match refusal.reason {
         Reason::AccessRefused | Reason::Expired => Code::AccessRefused,
         Reason::NotFound => Code::NoStream,
@@ -150,44 +164,34 @@ impl Protocol for Connection {
     fn on_input(&mut self, input: &mut BytesMut) {
         self.is_stalled = false;
         self.input_len = read_frames(self, input).bytes;
-        self.flush();
+        self.flush_to_streams();
     }
 
     fn on_event(&mut self, event: Event) {
         match event {
             Event::Deliver(_, parcel) => self.deliver(parcel),
-            Event::ConfirmsDue(_) => self.confirm(),
+            Event::ConfirmsDue(_) => self.send_confirms(),
             Event::Answered(_, result) => self.on_answer(result.map(drop)),
             Event::Replied(_, number, reply) => self.on_reply(number, *reply),
             Event::MachineNotice(turn) => self.on_turn(&turn),
-            Event::Granted(_, consumer, _) => self.end_probe(consumer, None),
+            Event::Granted(_, consumer, _) => self.end_probe(consumer, ProbeOutcome::NoMessage),
             Event::QueueGone(group) => self.leave_stream(group),
             Event::ConsumerEnded(_, consumer, ..) => self.on_consumer_ended(consumer),
             Event::LoggedIn { .. }
             | Event::LoginRefused(_)
             | Event::Connected(_)
             | Event::Renewed(_) => self.on_login(event),
-            Event::Review => self.review(),
-            Event::HeartbeatDue => drop(self.send(key::HEARTBEAT)),
+            Event::Review => self.review_permissions(),
+            Event::HeartbeatDue => {
+                self.begin_frame(key::HEARTBEAT);
+            }
             Event::Silent => self.session.end(End::HangUp),
             Event::Close(refusal) => self.hang_up(&refusal),
-            Event::Ended => {
-                (
-                    self.publishers,
-                    self.subscriptions,
-                    self.queries,
-                    self.input_len,
-                    self.is_stalled,
-                ) = Default::default();
-                // The refusal of a login comes after the session's end has begun.
-                self.awaits
-                    .take_if(|awaits| !matches!(awaits, Awaits::Login(_)));
-            }
+            Event::Ended => self.on_session_ended(),
             Event::CloseAnswerDue => {
-                self.last_response
-                    .take()
-                    .into_iter()
-                    .for_each(|(asked, code)| self.respond_with(asked, code));
+                if let Some((request_id, code)) = self.last_response.take() {
+                    self.respond(request_id, code);
+                }
                 self.session.end(End::AfterOutput);
             }
             _ => {}
@@ -195,17 +199,19 @@ impl Protocol for Connection {
     }
 
     fn finish_work(&mut self) {
-        self.is_stalled &= !self.has_room_for_response();
+        if self.has_room_for_response() {
+            self.is_stalled = false;
+        }
         self.start_probe();
-        self.check_updates();
+        self.check_update_deadlines();
     }
 
     fn has_work(&self) -> bool {
-        self.awaits.is_none() && self.queries.has_new_probe()
+        self.wait.is_none() && self.queries.has_new_probe()
     }
 
     fn is_busy(&self) -> bool {
-        self.awaits.is_some() || self.is_stalled
+        self.wait.is_some() || self.is_stalled
     }
 
     fn is_connecting(&self) -> bool {
@@ -213,32 +219,26 @@ impl Protocol for Connection {
     }
 
     fn poll_ms(&self) -> Option<u64> {
-        let due_ms = self
-            .subscriptions
-            .values()
-            .filter_map(Subscription::update_due_ms)
-            .min();
-        let left_ms = due_ms.map(|due_ms| due_ms.saturating_sub(self.session.now_ms()).max(1));
-        self.is_stalled.then_some(UNREAD_POLL_MS).or(left_ms)
+        if self.is_stalled {
+            return Some(STALL_POLL_MS);
+        }
+        let deadline_ms = self.next_update_deadline_ms()?;
+        Some(deadline_ms.saturating_sub(self.session.now_ms()).max(1))
     }
 
     fn buffered(&self) -> Buffered {
+        let subscriptions_bytes: usize = self.subscriptions.values().map(Subscription::bytes).sum();
         Buffered {
             unfinished: if self.is_busy() { 0 } else { self.input_len },
             held: self.publishers.unconfirmed_bytes,
-            declared: self.publishers.bytes()
-                + self
-                    .subscriptions
-                    .values()
-                    .map(Subscription::bytes)
-                    .sum::<usize>(),
+            declared: self.publishers.bytes() + subscriptions_bytes,
         }
     }
 
     fn details(&self) -> Details {
         Details {
             frame_max: self.frame_max,
-            own: serde_json::json!(self.listed()),
+            own: serde_json::json!(self.listing()),
             ..Details::default()
         }
     }
@@ -256,17 +256,18 @@ impl FrameReader for Connection {
     /// performed.
     type Frame = usize;
 
-    /// What a client holds can be used whatever the metadata say.
+    /// Publish and Credit only use publishers and subscriptions that the client has already, so
+    /// they need no metadata. Neither does a heartbeat.
     fn needs_metadata(input: &[u8]) -> bool {
         !matches!(
-            key_of(input),
+            peek_key(input),
             Some(key::PUBLISH | key::CREDIT | key::HEARTBEAT)
         )
     }
 
     /// Only a complete and well-formed Publish waits. Any other is refused as without an alarm.
     fn must_await_alarm(&self, input: &[u8]) -> bool {
-        let Some(len) = len_of(input) else {
+        let Some(len) = peek_frame_len(input) else {
             return false;
         };
         if self.session.phase() != Phase::Running || len > self.frame_len_max() {
@@ -279,19 +280,19 @@ impl FrameReader for Connection {
     fn measure(&mut self, input: &mut BytesMut) -> Measured<usize> {
         if self.session.phase() == Phase::Closing {
             // After a bad frame, nobody knows where the next one begins.
-            if key_of(input) == Some(key::CLOSE | key::RESPONSE) {
+            if peek_key(input) == Some(key::CLOSE | key::RESPONSE) {
                 self.session.end(End::AfterOutput);
             }
             input.clear();
             return Measured::NoFrame;
         }
 
-        let Some(len) = len_of(input) else {
+        let Some(len) = peek_frame_len(input) else {
             return Measured::INCOMPLETE;
         };
         let max = self.frame_len_max();
         if len > max {
-            self.fail(
+            self.close_with_error(
                 Code::FrameTooLarge,
                 &format!("frame too large: it has {len} bytes, and {max} are allowed"),
             );
@@ -314,11 +315,11 @@ impl FrameReader for Connection {
         match Frame::decode(&input[SIZE_FIELD_LEN..end]) {
             Ok(frame) => {
                 let result = self.on_frame(frame);
-                if result == Err(Stop::Later) {
+                if result == Err(NotPerformed::Postponed) {
                     return Performed::Postponed;
                 }
             }
-            Err(error) => self.fail(Code::UnknownFrame, &error.to_string()),
+            Err(error) => self.close_with_error(Code::UnknownFrame, &error.to_string()),
         }
         input.advance(end);
         Performed::Done
@@ -326,12 +327,12 @@ impl FrameReader for Connection {
 }
 
 /// The length of the frame at the start of the input, without its size field.
-fn len_of(input: &[u8]) -> Option<u64> {
+fn peek_frame_len(input: &[u8]) -> Option<u64> {
     Some(input.get(..SIZE_FIELD_LEN)?.get_u32().into())
 }
 
 /// The key of the frame at the start of the input.
-fn key_of(input: &[u8]) -> Option<u16> {
+fn peek_key(input: &[u8]) -> Option<u16> {
     input.get(4..6).map(|mut key| key.get_u16())
 }
 
@@ -342,22 +343,24 @@ impl Connection {
             settings: session.limits().protocol_settings(),
             session,
             channel: ChannelId::default(),
-            login: Default::default(),
-            opening_frames: 0,
+            login: Login::default(),
+            opening_frame_count: 0,
             frame_max: 0,
             deliver_version: 1,
             input_len: 0,
             is_stalled: false,
-            awaits: None,
+            wait: None,
             last_response: None,
             publishers: Publishers::default(),
             subscriptions: BTreeMap::new(),
-            correlation: 0,
+            last_correlation: 0,
             queries: Queries::default(),
-            has_lost_offset: false,
+            has_logged_lost_offset: false,
         }
     }
 
+    /// Whether a request may be performed now: the client reads its output, and not too many of its
+    /// queries are pending.
     fn has_room_for_response(&self) -> bool {
         self.session.requests_max() > 0 && !self.queries.is_full()
     }
@@ -371,205 +374,247 @@ impl Connection {
         }
     }
 
-    fn on_frame(&mut self, frame: Frame<'_>) -> Result<(), Stop> {
-        match (frame, self.session.phase() == Phase::Running) {
-            (Frame::Heartbeat, _) => {}
-            (Frame::Publish { publisher, entries }, true) => self.publish(publisher, entries)?,
-            (
-                Frame::Credit {
-                    subscription,
-                    credit,
-                },
-                true,
-            ) => self.add_credit(subscription, credit),
-            (
-                Frame::StoreOffset {
-                    name,
-                    stream,
-                    offset,
-                },
-                true,
-            ) => self.store_offset(name, stream, offset)?,
-            (Frame::Updated { correlation, start }, true) => {
-                self.flush();
-                self.on_updated(correlation, start);
+    /// Performs one frame of the client.
+    fn on_frame(&mut self, frame: Frame<'_>) -> Result<(), NotPerformed> {
+        let is_open = self.session.phase() == Phase::Running;
+        match frame {
+            Frame::Heartbeat => {}
+            frame if !is_open => self.on_opening_frame(frame),
+            Frame::Publish { publisher, entries } => self.publish(publisher, entries)?,
+            Frame::Credit {
+                subscription,
+                credit,
+            } => self.add_credit(subscription, credit),
+            Frame::StoreOffset {
+                name,
+                stream,
+                offset,
+            } => self.store_offset(name, stream, offset)?,
+            Frame::ConsumerUpdateResponse { correlation, start } => {
+                self.flush_to_streams();
+                self.on_consumer_update_response(correlation, start);
             }
-            (Frame::Request(asked, request), true) => {
-                self.flush();
-                self.is_stalled = !self.has_room_for_response();
-                let before = self.session.output_len();
-                match if self.is_stalled {
-                    Err(Stop::Later)
-                } else {
-                    self.request(asked, request)
-                } {
-                    Err(Stop::Refused(code)) => self.respond_with(asked, code),
-                    result => result?,
-                }
-                self.session.add_work(
-                    REQUEST_STEPS
-                        + self.session.output_len().saturating_sub(before) / BYTES_PER_STEP,
-                );
-            }
-            (_, false) if self.opening_frames == OPENING_FRAMES_MAX => {
-                self.fail(
-                    Code::UnknownFrame,
-                    &format!("the connection is not open after {OPENING_FRAMES_MAX} frames"),
-                );
-            }
-            (frame, is_running) => {
-                self.opening_frames += u8::from(!is_running);
-                self.open(frame);
-            }
+            Frame::Request(request_id, request) => self.on_request(request_id, request)?,
+            frame @ (Frame::Tune { .. } | Frame::CloseResponse) => self.on_connection_frame(frame),
         }
         Ok(())
     }
 
-    fn request(&mut self, asked: Asked, request: Request<'_>) -> Result<(), Stop> {
+    /// Performs a frame that arrives before the virtual host is open, unless there were too many.
+    fn on_opening_frame(&mut self, frame: Frame<'_>) {
+        if self.opening_frame_count == OPENING_FRAMES_MAX {
+            let reason = format!("the connection is not open after {OPENING_FRAMES_MAX} frames");
+            self.close_with_error(Code::UnknownFrame, &reason);
+            return;
+        }
+        self.opening_frame_count += 1;
+        self.on_connection_frame(frame);
+    }
+
+    /// Performs a request once there is room for its response, and responds if it is refused.
+    fn on_request(
+        &mut self,
+        request_id: RequestId,
+        request: Request<'_>,
+    ) -> Result<(), NotPerformed> {
+        self.flush_to_streams();
+        self.is_stalled = !self.has_room_for_response();
+        if self.is_stalled {
+            return Err(NotPerformed::Postponed);
+        }
+
+        let output_len_before = self.session.output_len();
+        match self.perform_request(request_id, request) {
+            Ok(()) => {}
+            Err(NotPerformed::Refused(code)) => self.respond(request_id, code),
+            Err(NotPerformed::Postponed) => return Err(NotPerformed::Postponed),
+        }
+
+        let response_len = self.session.output_len().saturating_sub(output_len_before);
+        self.session
+            .add_work(REQUEST_STEPS + response_len / BYTES_PER_STEP);
+        Ok(())
+    }
+
+    /// Passes a request to its handler.
+    fn perform_request(
+        &mut self,
+        request_id: RequestId,
+        request: Request<'_>,
+    ) -> Result<(), NotPerformed> {
         match request {
-            Request::Create(name, settings) => self.create(asked, name, &settings)?,
-            Request::Delete(name) => self.delete(asked, name)?,
-            Request::Metadata(names) => self.metadata(asked, &names)?,
+            Request::Create(name, settings) => self.create_stream(request_id, name, &settings)?,
+            Request::Delete(name) => self.delete_stream(request_id, name)?,
+            Request::Metadata(names) => self.locate_streams(request_id, &names)?,
             Request::CreateSuperStream {
                 name,
                 partitions,
                 keys,
                 settings,
             } => {
-                self.create_super_stream(asked, name, (&partitions, &keys), &settings)?;
+                self.create_super_stream(request_id, name, &partitions, &keys, &settings)?;
             }
-            Request::DeleteSuperStream(name) => self.delete_super_stream(asked, name),
+            Request::DeleteSuperStream(name) => self.delete_super_stream(request_id, name),
             Request::Route { key, super_stream } => {
-                self.partitions(asked, super_stream, Some(key))?
+                self.list_partitions(request_id, super_stream, Some(key))?;
             }
-            Request::Partitions(super_stream) => self.partitions(asked, super_stream, None)?,
+            Request::Partitions(name) => self.list_partitions(request_id, name, None)?,
             Request::DeclarePublisher { id, name, stream } => {
-                self.declare_publisher(asked, id, name, stream)?
+                self.declare_publisher(request_id, id, name, stream)?;
             }
-            Request::DeletePublisher(id) => self.delete_publisher(asked, id)?,
-            Request::Subscribe {
-                id,
-                stream,
-                start,
-                credit,
-                properties,
-            } => {
-                self.subscribe(asked, id, stream, (start, credit), &properties)?;
-            }
-            Request::Unsubscribe(id) => self.unsubscribe(asked, id)?,
+            Request::DeletePublisher(id) => self.delete_publisher(request_id, id)?,
+            Request::Subscribe(subscribe) => self.subscribe(request_id, &subscribe)?,
+            Request::Unsubscribe(id) => self.unsubscribe(request_id, id)?,
             Request::QuerySequence { name, stream } | Request::QueryOffset { name, stream } => {
-                self.query_name(asked, name, stream)?;
+                self.query_by_name(request_id, name, stream)?;
             }
-            Request::Stats(stream) => self.resolve(asked, stream, None)?,
-            Request::ResolveOffset(stream, start) => self.resolve(asked, stream, Some(start))?,
-            other => self.open(Frame::Request(asked, other)),
+            Request::Stats(stream) => self.query_offsets(request_id, stream, None)?,
+            Request::ResolveOffset(stream, start) => {
+                self.query_offsets(request_id, stream, Some(start))?;
+            }
+            other => self.on_connection_frame(Frame::Request(request_id, other)),
         }
         Ok(())
     }
 
+    /// Continues whatever has waited for this answer of the session.
     fn on_answer(&mut self, result: Result<(), Refusal>) {
-        match self.awaits.take() {
-            Some(Awaits::Change(asked, code)) => self.on_changed(asked, result.map(|()| code)),
-            Some(Awaits::Publisher(asked, id)) => self.on_publisher_declared(asked, id, result),
-            Some(Awaits::Consumer(asked, id)) => self.on_consumer_started(asked, id, result),
-            Some(Awaits::Probe) => self.on_probe_started(result),
-            Some(Awaits::Login(_)) | None => {}
+        match self.wait.take() {
+            Some(Wait::Change(request_id, code)) => {
+                self.on_changed(request_id, result.map(|()| code));
+            }
+            Some(Wait::Publisher(request_id, id)) => {
+                self.on_publisher_declared(request_id, id, answer_code(&result));
+            }
+            Some(Wait::Consumer(request_id, id)) => {
+                self.on_consumer_started(request_id, id, answer_code(&result));
+            }
+            Some(Wait::Probe) => self.on_probe_started(result),
+            Some(Wait::Login(_)) | None => {}
         }
     }
 
-    /// Sends what was collected from the last frames. Nothing else may overtake that.
-    fn flush(&mut self) {
+    /// Releases everything that the connection holds for the client.
+    fn on_session_ended(&mut self) {
+        self.publishers = Publishers::default();
+        self.subscriptions = BTreeMap::new();
+        self.queries = Queries::default();
+        self.input_len = 0;
+        self.is_stalled = false;
+
+        // The wait for a login stays, because its refusal arrives after this event.
+        if !matches!(self.wait, Some(Wait::Login(_))) {
+            self.wait = None;
+        }
+    }
+
+    /// Sends the messages and offsets that were collected from the last frames to their streams.
+    /// It must precede anything else that concerns a stream, which would otherwise overtake them.
+    fn flush_to_streams(&mut self) {
         self.send_bundle();
         self.send_offsets();
     }
 
-    /// The stream with this name, if the user has this access to it.
-    fn stream(&mut self, access: Access, name: &str) -> Result<Arc<Queue>, Stop> {
+    /// Looks up the stream with this name, after checking that the user has this access to it.
+    fn find_stream(&mut self, access: Access, name: &str) -> Result<Arc<Queue>, NotPerformed> {
         self.session.check(Need::Queue(access, name))?;
         let catalog = self.session.catalog();
-        let stream = catalog
-            .queue(self.session.vhost(), name)
-            .filter(|queue| queue.kind == Kind::Stream);
-        Ok(Arc::clone(stream.ok_or(Code::NoStream)?))
+        match catalog.queue(self.session.vhost(), name) {
+            Some(queue) if queue.kind == Kind::Stream => Ok(Arc::clone(queue)),
+            _ => Err(Code::NoStream.into()),
+        }
     }
 
-    /// Ends all publishers and subscriptions of a stream, and tells the client if there were any.
-    /// It then starts them again.
-    fn leave_stream(&mut self, group: u64) {
-        self.flush();
-        self.confirm();
-        let of_publishers = self.end_publishers(group);
-        let of_subscriptions = self.end_subscriptions(group);
-        if let Some(stream) = of_publishers.or(of_subscriptions) {
-            self.send(key::METADATA_UPDATE)
+    /// Ends all publishers and subscriptions of a stream. If there were any, the client gets a
+    /// MetadataUpdate, upon which it starts them again.
+    fn leave_stream(&mut self, group: GroupId) {
+        self.flush_to_streams();
+        self.send_confirms();
+
+        let stream_of_publishers = self.end_publishers(group);
+        let stream_of_subscriptions = self.end_subscriptions(group);
+        if let Some(stream) = stream_of_publishers.or(stream_of_subscriptions) {
+            self.begin_frame(key::METADATA_UPDATE)
                 .u16(Code::NotAvailable as u16)
                 .str(&stream.name);
         }
     }
 
-    /// Leaves the streams that the user may no longer use as the client does.
-    fn review(&mut self) {
-        let written = self
-            .publishers
-            .streams()
-            .map(|stream| (Access::Write, Arc::clone(stream)));
-        let read = self
-            .subscriptions
-            .values()
-            .map(|subscription| (Access::Read, Arc::clone(&subscription.stream)));
-        for (access, stream) in Vec::from_iter(written.chain(read)) {
-            if self
-                .session
-                .review(Need::Queue(access, &stream.name))
-                .is_err()
-            {
+    /// Checks the permissions of all publishers and subscriptions again, and leaves each stream for
+    /// which one was withdrawn.
+    fn review_permissions(&mut self) {
+        let mut accesses = Vec::new();
+        for stream in self.publishers.streams() {
+            accesses.push((Access::Write, Arc::clone(stream)));
+        }
+        for subscription in self.subscriptions.values() {
+            accesses.push((Access::Read, Arc::clone(&subscription.stream)));
+        }
+
+        for (access, stream) in accesses {
+            let verdict = self.session.review(Need::Queue(access, &stream.name));
+            if verdict.is_err() {
                 self.leave_stream(stream.group);
             }
         }
     }
 
-    fn send(&mut self, key: u16) -> Writer<'_> {
+    /// Begins a frame of version 1 in the output. It is complete when the writer is dropped.
+    fn begin_frame(&mut self, key: u16) -> Writer<'_> {
         Writer::new(self.session.output_mut().buffer(), key, 1)
     }
 
     /// Begins a response. The caller adds the fields after the code.
-    fn respond(&mut self, asked: Asked, code: Code) -> Writer<'_> {
-        let mut response = self.send(asked.key | key::RESPONSE);
-        response.u32(asked.correlation).u16(code as u16);
+    fn begin_response(&mut self, request_id: RequestId, code: Code) -> Writer<'_> {
+        let mut response = self.begin_frame(request_id.key | key::RESPONSE);
+        response.u32(request_id.correlation).u16(code as u16);
         response
     }
 
-    /// Sends a response whose further fields are zero or empty.
-    fn respond_with(&mut self, asked: Asked, code: Code) {
-        let mut response = self.respond(asked, code);
-        match asked.key {
-            key::QUERY_SEQUENCE | key::QUERY_OFFSET => response.u64(0),
-            key::RESOLVE_OFFSET => response.u16(query::OFFSET_TYPE).u64(0),
-            key::ROUTE | key::PARTITIONS | key::STATS => response.u32(0),
-            _ => &mut response,
-        };
+    /// Sends a response that says nothing but its code. If its format has further fields, they are
+    /// zero or empty.
+    fn respond(&mut self, request_id: RequestId, code: Code) {
+        let mut response = self.begin_response(request_id, code);
+        match request_id.key {
+            key::QUERY_SEQUENCE | key::QUERY_OFFSET => {
+                response.u64(0);
+            }
+            key::RESOLVE_OFFSET => {
+                response.u16(offset_type::OFFSET).u64(0);
+            }
+            key::ROUTE | key::PARTITIONS | key::STATS => {
+                response.u32(0);
+            }
+            _ => {}
+        }
     }
 
-    /// Closes the connection because of the client's fault, and tells it why.
-    fn fail(&mut self, code: Code, reason: &str) {
-        self.flush();
-        tracing::warn!(peer = %self.session.endpoints().peer, ?reason, "a stream connection has failed");
-        self.send(key::CLOSE).u32(1).u16(code as u16).str(reason);
+    /// Closes the connection because of the client's fault, and tells it why in a Close frame.
+    fn close_with_error(&mut self, code: Code, reason: &str) {
+        const CORRELATION: u32 = 1;
+
+        self.flush_to_streams();
+        let peer = self.session.endpoints().peer;
+        tracing::warn!(%peer, ?reason, "a stream connection has failed");
+        self.begin_frame(key::CLOSE)
+            .u32(CORRELATION)
+            .u16(code as u16)
+            .str(reason);
         self.session.end(End::Fault);
     }
 
-    /// Closes the socket without a word, as RabbitMQ does. Clients take a Close frame as final, and
-    /// would not connect again.
+    /// Closes the socket without a Close frame, as RabbitMQ does. Clients take that frame as final,
+    /// and would not connect again.
     fn hang_up(&mut self, refusal: &Refusal) {
         let peer = self.session.endpoints().peer;
         let reason = &refusal.text;
         match refusal.reason {
             Reason::Forced | Reason::Shutdown => {
-                tracing::info!(%peer, ?reason, "a stream connection is closed")
+                tracing::info!(%peer, ?reason, "a stream connection is closed");
             }
             _ => tracing::warn!(%peer, ?reason, "a stream connection has failed"),
         }
-        self.confirm();
+        self.send_confirms();
         self.session.end(End::AfterOutput);
     }
 }

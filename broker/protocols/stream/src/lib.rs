@@ -33,7 +33,7 @@ pub const DESCRIPTOR: Descriptor = Descriptor {
     ports: Some(Ports {
         section: (options::SECTION, || Box::<options::Stream>::default()),
         names: &[NAME],
-        limits,
+        limits: adapt_limits,
     }),
     commands: commands::commands,
     verbs: verbs::VERBS,
@@ -57,8 +57,10 @@ pub const OFFER: Offer = Offer {
     start: |session| Box::new(Connection::new(session)),
 };
 
-fn limits(config: &Config, limits: &mut Limits) -> usize {
-    let own: &options::Stream = config.protocols.get();
-    limits.protocol = Some(Arc::new(own.settings(config)));
-    own.connections_max
+/// Adds the protocol's settings to the session limits, and returns the maximum number of stream
+/// connections.
+fn adapt_limits(config: &Config, limits: &mut Limits) -> usize {
+    let options: &options::Stream = config.protocols.get();
+    limits.protocol = Some(Arc::new(options.settings(config)));
+    options.connections_max
 }

@@ -11,7 +11,7 @@ use warren_config::rabbitmq::{self, Entry, Translation};
 use warren_config::{Address, Config, Conflict, Error, require};
 use warren_model::message::bundle::PLAIN_BYTES_MAX;
 
-use super::settings::{LISTENERS, Settings};
+use super::settings::{PLAIN_LISTENER, Settings, TLS_LISTENER};
 
 pub(crate) const SECTION: &str = "stream";
 
@@ -56,16 +56,17 @@ fn protocol() -> Vec<Opt<Settings>> {
 }
 
 impl Stream {
+    /// The settings for connections, completed with the addresses that the listeners advertise.
     pub(crate) fn settings(&self, config: &Config) -> Settings {
-        let advertised = self
-            .both_listeners(config)
-            .map(|listener| listener.advertised.unwrap_or_default());
+        let [plain, tls] = self.both_listeners(config);
         Settings {
-            advertised,
+            advertised_plain: plain.advertised.unwrap_or_default(),
+            advertised_tls: tls.advertised.unwrap_or_default(),
             ..self.protocol.clone()
         }
     }
 
+    /// The listener without TLS, and the one with TLS.
     fn both_listeners(&self, config: &Config) -> [Listener; 2] {
         let serves = Serves::Protocol(SECTION);
         let tls_host = if self.advertised_tls_host.is_empty() {
@@ -74,11 +75,11 @@ impl Stream {
             &self.advertised_tls_host
         };
         [
-            Listener::new(serves, &[LISTENERS[0]], "stream", &self.listen)
+            Listener::new(serves, &[PLAIN_LISTENER], "stream", &self.listen)
                 .advertise(&self.advertised_host, self.advertised_port),
             Listener::new(
                 serves,
-                &[LISTENERS[1], "streams", "stream/tls"],
+                &[TLS_LISTENER, "streams", "stream/tls"],
                 "stream over TLS",
                 &self.tls_listen,
             )

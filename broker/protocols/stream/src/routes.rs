@@ -136,7 +136,7 @@ async fn add_super_stream(api: Rc<Api>, call: Call) -> Handled {
     request.set("binding_keys", fields.get("binding-keys").cloned());
     for (key, value) in fields.object("arguments")? {
         // These become fields of the request, and must not replace the names in the path.
-        let known = crate::arguments::KEYS
+        let known = crate::arguments::STREAM_ARGUMENTS
             .iter()
             .find(|(known, _)| known.trim_start_matches("x-") == key.trim_start_matches("x-"));
         let (key, _) =

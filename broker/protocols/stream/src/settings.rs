@@ -2,8 +2,13 @@
 
 use warren_model::message::bundle::PLAIN_BYTES_MAX;
 
-/// The names of the listeners without and with TLS.
-pub(crate) const LISTENERS: [&str; 2] = ["stream", "stream/ssl"];
+/// The name of the listener without TLS.
+pub(crate) const PLAIN_LISTENER: &str = "stream";
+/// The name of the listener with TLS.
+pub(crate) const TLS_LISTENER: &str = "stream/ssl";
+
+/// A host and a port at which clients can reach a node.
+pub type HostAndPort = (String, u16);
 
 /// A node's settings for the stream protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,8 +23,21 @@ pub struct Settings {
     pub partitions_max: usize,
     /// The size limit for a sub-entry without its compression.
     pub sub_entry_bytes_max: usize,
-    /// The host and the port that this node advertises, without and with TLS.
-    pub advertised: [(String, u16); 2],
+    /// The address that this node advertises to clients without TLS.
+    pub advertised_plain: HostAndPort,
+    /// The address that this node advertises to clients with TLS.
+    pub advertised_tls: HostAndPort,
+}
+
+impl Settings {
+    /// The address that this node advertises to a client, depending on whether that uses TLS.
+    pub(crate) fn advertised(&self, is_encrypted: bool) -> &HostAndPort {
+        if is_encrypted {
+            &self.advertised_tls
+        } else {
+            &self.advertised_plain
+        }
+    }
 }
 
 impl Default for Settings {
@@ -30,7 +48,8 @@ impl Default for Settings {
             heartbeat_s: 60,
             partitions_max: 1_000,
             sub_entry_bytes_max: PLAIN_BYTES_MAX,
-            advertised: Default::default(),
+            advertised_plain: HostAndPort::default(),
+            advertised_tls: HostAndPort::default(),
         }
     }
 }

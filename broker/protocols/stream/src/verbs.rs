@@ -19,8 +19,8 @@ use warren_proto::version;
 use warren_session::session::describe::ConnectionInfo;
 
 use crate::NAME;
-use crate::arguments::{KEYS, arguments};
-use crate::connection::Listed;
+use crate::arguments::{ArgumentType, STREAM_ARGUMENTS, stream_arguments};
+use crate::connection::Listing;
 use crate::options::Stream;
 
 /// A node answers the one that ends with `_here` for the streams that it leads.
@@ -50,7 +50,7 @@ pub(crate) const VERBS: &[Verb] = &[
 ];
 
 /// A connection of the stream protocol, with its publishers and subscriptions.
-pub(crate) type Client = (ConnectionInfo, Listed);
+pub(crate) type Client = (ConnectionInfo, Listing);
 
 /// Those of the connections that speak the protocol.
 pub(crate) fn clients(connections: Vec<ConnectionInfo>) -> Vec<Client> {
@@ -435,7 +435,7 @@ pub(crate) fn partition_keys(admin: &Admin, request: &Request) -> Result<Vec<Str
         .ok_or_else(|| Failure::invalid(text))
 }
 
-/// The field of such a request for one of [`KEYS`].
+/// The field of such a request for one of [`STREAM_ARGUMENTS`].
 pub(crate) fn field(key: &str) -> String {
     key.trim_start_matches("x-")
         .trim_start_matches("queue-")
@@ -447,17 +447,19 @@ async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
     let vhost = known_vhost(admin, request)?;
     let name = request.name("name");
     let keys = partition_keys(admin, request)?;
-    let given = BTreeMap::from_iter(KEYS.into_iter().filter_map(|(key, is_number)| {
-        let text = request.optional(&field(key))?;
-        let number = if is_number {
-            rabbitmq_size(text).map(|size| size.to_string())
-        } else {
-            iso_duration(text)
-        };
-        Some((key, number.unwrap_or_else(|| text.to_owned())))
-    }));
-    let arguments =
-        arguments(|key| given.get(key).map(String::as_str)).map_err(Failure::invalid)?;
+    let given = BTreeMap::from_iter(STREAM_ARGUMENTS.into_iter().filter_map(
+        |(key, argument_type)| {
+            let text = request.optional(&field(key))?;
+            let number = if argument_type == ArgumentType::Number {
+                rabbitmq_size(text).map(|size| size.to_string())
+            } else {
+                iso_duration(text)
+            };
+            Some((key, number.unwrap_or_else(|| text.to_owned())))
+        },
+    ));
+    let arguments = stream_arguments(|key| given.get(key).map(String::as_str))
+        .map_err(|error| Failure::invalid(error.to_string()))?;
     let partitions = keys
         .into_iter()
         .map(|key| (format!("{name}-{key}"), key))

@@ -278,7 +278,10 @@ impl Connection {
 
         for confirm in confirms.drain(..) {
             let (first, last, nack_cause) = match confirm {
-                Confirm::Ack { tag, multiple: true } => (0, tag, None),
+                Confirm::Ack {
+                    tag,
+                    multiple: true,
+                } => (0, tag, None),
                 Confirm::Ack { tag, .. } => (tag, tag, None),
                 Confirm::Nack { tag, cause } => (tag, tag, Some(cause)),
             };

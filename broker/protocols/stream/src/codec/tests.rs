@@ -58,14 +58,16 @@ fn entries_have_their_ids_counts_and_filter_values() {
         else {
             panic!("no Publish")
         };
-        Vec::from_iter(entries.map(|(id, entry)| {
-            (
-                id,
-                entry.messages,
-                entry.encoded.len(),
-                entry.filter_value.to_vec(),
-            )
-        }))
+        entries
+            .map(|(id, entry)| {
+                (
+                    id,
+                    entry.messages,
+                    entry.encoded.len(),
+                    entry.filter_value.to_vec(),
+                )
+            })
+            .collect::<Vec<_>>()
     };
     assert_eq!(
         entries(&examples()[0]),

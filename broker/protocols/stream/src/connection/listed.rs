@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::Connection;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Listed {
+pub(crate) struct Listing {
     pub(crate) publishers: Vec<ListedPublisher>,
     pub(crate) subscriptions: Vec<ListedSubscription>,
 }
@@ -17,11 +17,13 @@ pub(crate) struct Listed {
 pub(crate) struct ListedPublisher {
     pub(crate) publisher_id: u8,
     pub(crate) stream: String,
-    /// Its name; empty: none.
+    /// The publisher's name; empty: none.
     pub(crate) reference: String,
-    /// These count publishing ids, so a sub-entry counts once.
+    /// How many publishing ids were sent to the stream. A sub-entry has one id, so it counts once.
     pub(crate) published: u64,
+    /// How many publishing ids have got a PublishConfirm.
     pub(crate) confirmed: u64,
+    /// How many publishing ids have got a PublishError.
     pub(crate) errored: u64,
 }
 
@@ -33,23 +35,26 @@ pub(crate) struct ListedSubscription {
     pub(crate) stream: String,
     /// How many more chunks the client takes.
     pub(crate) credits: u32,
-    /// The number of messages that it was sent, and the offset of the last one.
+    /// How many messages the subscription was sent.
     pub(crate) consumed: u64,
+    /// The offset of the last message that it was sent.
     pub(crate) offset: u64,
-    /// Whether it gets chunks. Only the member of a group, which `is_single`, may not.
+    /// Whether the subscription gets chunks. Only a member of a consumer group can be inactive.
     pub(crate) active: bool,
+    /// Whether the subscription is a member of a group with a single active consumer.
     pub(crate) is_single: bool,
     pub(crate) properties: BTreeMap<String, String>,
 }
 
 impl Connection {
-    pub(super) fn listed(&self) -> Listed {
+    /// Describes the connection's publishers and subscriptions for operators.
+    pub(super) fn listing(&self) -> Listing {
         let subscriptions = self
             .subscriptions
             .values()
             .map(|subscription| subscription.listed.clone())
             .collect();
-        Listed {
+        Listing {
             publishers: self.publishers.listed(),
             subscriptions,
         }

@@ -10,12 +10,12 @@ use warren_machines::auth::Identity;
 use warren_proto::version;
 use warren_session::session::{ConnectRequest, End, Event, Phase, RenewalError};
 
-use super::{Awaits, Connection};
-use crate::arguments::table;
-use crate::codec::{Asked, Code, Frame, Request, key};
+use super::{Connection, Wait};
+use crate::arguments::properties_table;
+use crate::codec::{Code, Frame, Request, RequestId, key};
 
-/// The commands that a client may send, in RabbitMQ's order: some clients take the second one for
-/// Publish.
+/// The keys of the commands that a client may send. They are listed to it in RabbitMQ's order,
+/// because some clients assume that the second one is Publish.
 const COMMANDS: [std::ops::RangeInclusive<u16>; 5] = [
     key::DECLARE_PUBLISHER..=key::PUBLISH,
     key::QUERY_SEQUENCE..=key::SUBSCRIBE,
@@ -24,8 +24,17 @@ const COMMANDS: [std::ops::RangeInclusive<u16>; 5] = [
     key::STATS..=key::RESOLVE_OFFSET,
 ];
 
-/// The lower of two limits, for which 0 means none.
-fn lower(one: u32, other: u32) -> u32 {
+/// How the client has logged in. A new token must come with the same mechanism and user.
+#[derive(Default)]
+pub(super) struct Login {
+    /// The name of the SASL mechanism.
+    mechanism: String,
+    /// The user's name, if the login had a name and a password.
+    user: Option<String>,
+}
+
+/// The stricter of two limits, where 0 means no limit.
+fn stricter_limit(one: u32, other: u32) -> u32 {
     if one == 0 || other == 0 {
         one.max(other)
     } else {
@@ -34,142 +43,172 @@ fn lower(one: u32, other: u32) -> u32 {
 }
 
 impl Connection {
-    /// Performs a frame that is about the connection. Any other frame is out of place here.
-    pub(super) fn open(&mut self, frame: Frame<'_>) {
-        match (frame, self.session.phase()) {
-            (Frame::Request(asked, Request::PeerProperties(given)), Phase::Starting) => {
-                if let Err(refusal) = self.session.introduce(&table(&given)) {
-                    return self.fail(Code::PreconditionFailed, &refusal.text);
-                }
-                let own = self.session.greeting().properties;
-                self.respond(asked, Code::Ok)
-                    .map(own.iter().map(|(key, value)| (*key, value.as_str())));
-            }
-            (Frame::Request(asked, Request::SaslHandshake), _) => {
-                let mechanisms = self.session.greeting().mechanisms;
-                self.respond(asked, Code::Ok)
-                    .list(mechanisms, |frame, mechanism| frame.str(mechanism.name()));
-            }
-            (
-                Frame::Request(
-                    asked,
-                    Request::SaslAuthenticate {
-                        mechanism,
-                        response,
-                    },
-                ),
-                Phase::Starting | Phase::Running,
-            ) => {
-                self.authenticate(asked, mechanism, response);
-            }
-            (
-                Frame::Tune {
-                    frame_max,
-                    heartbeat_s,
-                },
-                Phase::Tuning,
-            ) => {
-                self.frame_max = lower(frame_max, self.settings.frame_max);
+    /// Performs a frame that concerns the connection as a whole. Closes the connection for any
+    /// other frame, and for one that does not fit the current phase.
+    pub(super) fn on_connection_frame(&mut self, frame: Frame<'_>) {
+        match frame {
+            Frame::Request(request_id, request) => self.on_connection_request(request_id, request),
+            Frame::Tune {
+                frame_max,
+                heartbeat_s,
+            } if self.session.phase() == Phase::Tuning => {
+                self.frame_max = stricter_limit(frame_max, self.settings.frame_max);
                 let heartbeat_ms = u64::from(heartbeat_s.min(u16::MAX.into())) * 1_000;
                 self.session.tune(heartbeat_ms, heartbeat_ms);
             }
-            (Frame::Request(asked, Request::Open(vhost)), Phase::Opening) => {
-                self.open_vhost(asked, vhost)
+            _ => self.close_for_unexpected("the frame"),
+        }
+    }
+
+    fn on_connection_request(&mut self, request_id: RequestId, request: Request<'_>) {
+        match (request, self.session.phase()) {
+            (Request::PeerProperties(properties), Phase::Starting) => {
+                self.exchange_properties(request_id, &properties);
             }
-            (Frame::Request(asked, Request::CommandVersions(deliver_max)), Phase::Running) => {
-                self.deliver_version = deliver_max.clamp(1, 2);
-                let versions = COMMANDS
-                    .into_iter()
-                    .flatten()
-                    .map(|key| (key, if key == key::PUBLISH { 2 } else { 1 }));
-                self.respond(asked, Code::Ok)
-                    .list(versions, |frame, (key, max)| frame.u16(key).u16(1).u16(max));
+            (Request::SaslHandshake, _) => {
+                let mechanisms = self.session.greeting().mechanisms;
+                self.begin_response(request_id, Code::Ok)
+                    .list(mechanisms, |frame, mechanism| frame.str(mechanism.name()));
             }
-            (Frame::Request(asked, Request::Close(reason)), _) => {
-                self.last_response = Some((asked, Code::Ok));
+            (
+                Request::SaslAuthenticate {
+                    mechanism,
+                    response,
+                },
+                Phase::Starting | Phase::Running,
+            ) => {
+                self.authenticate(request_id, mechanism, response);
+            }
+            (Request::Open(vhost), Phase::Opening) => self.open_vhost(request_id, vhost),
+            (Request::CommandVersions(deliver_version_max), Phase::Running) => {
+                self.exchange_versions(request_id, deliver_version_max);
+            }
+            (Request::Close(reason), _) => {
+                self.last_response = Some((request_id, Code::Ok));
                 self.session.end(End::ByClient(&format!("{reason:.255?}")));
             }
-            (frame, phase) => {
-                let what = match frame {
-                    Frame::Request(asked, _) => format!("the request with key {:#06x}", asked.key),
-                    _ => "the frame".to_owned(),
-                };
-                self.fail(
-                    Code::UnknownFrame,
-                    &format!(
-                        "{what} is out of place while the connection is {}",
-                        phase.name()
-                    ),
-                );
+            _ => {
+                self.close_for_unexpected(&format!("the request with key {:#06x}", request_id.key));
             }
         }
     }
 
-    /// Logs the client in, or passes its new token on.
-    fn authenticate(&mut self, asked: Asked, mechanism: &str, response: &[u8]) {
+    /// Closes the connection because of a frame that does not fit its phase. `what` names the
+    /// frame.
+    fn close_for_unexpected(&mut self, what: &str) {
+        let phase = self.session.phase().name();
+        let reason = format!("{what} is out of place while the connection is {phase}");
+        self.close_with_error(Code::UnknownFrame, &reason);
+    }
+
+    /// Records the client's properties, and responds with the broker's.
+    fn exchange_properties(&mut self, request_id: RequestId, client_properties: &[(&str, &str)]) {
+        if let Err(refusal) = self.session.introduce(&properties_table(client_properties)) {
+            self.close_with_error(Code::PreconditionFailed, &refusal.text);
+            return;
+        }
+
+        let broker_properties = self.session.greeting().properties;
+        let pairs = broker_properties
+            .iter()
+            .map(|(key, value)| (*key, value.as_str()));
+        self.begin_response(request_id, Code::Ok).map(pairs);
+    }
+
+    /// Chooses the version of Deliver, and responds with the lowest and highest version of each
+    /// command that the client may send.
+    fn exchange_versions(&mut self, request_id: RequestId, deliver_version_max: u16) {
+        self.deliver_version = deliver_version_max.clamp(1, 2);
+
+        let keys = COMMANDS.into_iter().flatten();
+        self.begin_response(request_id, Code::Ok)
+            .list(keys, |frame, key| {
+                let version_min = 1;
+                let version_max = if key == key::PUBLISH { 2 } else { 1 };
+                frame.u16(key).u16(version_min).u16(version_max)
+            });
+    }
+
+    /// Begins the client's login, or the renewal of its token if the connection is open already.
+    fn authenticate(&mut self, request_id: RequestId, mechanism: &str, response: &[u8]) {
         let is_renewal = self.session.phase() == Phase::Running;
-        if is_renewal && mechanism != self.login.0 {
-            return self.refuse_login(
-                asked,
+        if is_renewal && mechanism != self.login.mechanism {
+            self.refuse_login(
+                request_id,
                 Code::MechanismChanged,
                 "a new token has another mechanism",
             );
+            return;
         }
-        if !self
-            .session
-            .greeting()
-            .mechanisms
-            .iter()
-            .any(|offered| offered.name() == mechanism)
-        {
-            return self.refuse_login(
-                asked,
+        let offered = self.session.greeting().mechanisms;
+        if !offered.iter().any(|offer| offer.name() == mechanism) {
+            self.refuse_login(
+                request_id,
                 Code::UnknownMechanism,
                 "its mechanism was not offered",
             );
+            return;
         }
+
         let identity = match Identity::from_sasl(mechanism, &Bytes::copy_from_slice(response)) {
             Ok(identity) => identity,
-            // This tells nothing of a secret, so it need not wait.
+            // This refusal reveals nothing about a secret, so it needs no delay.
             Err(error) => {
-                let reason = error.to_string();
-                tracing::warn!(peer = %self.session.endpoints().peer, ?reason, "a handshake was refused");
-                self.respond_with(asked, Code::SaslError);
-                return self.session.end(End::Refuse);
+                self.log_refused_handshake(&error.to_string());
+                self.respond(request_id, Code::SaslError);
+                self.session.end(End::Refuse);
+                return;
             }
         };
         let (user, secret) = match &identity {
             Identity::Password(_, credentials) => {
                 (Some(credentials.user.clone()), credentials.password.clone())
             }
-            Identity::Certificate | Identity::Anonymous => Default::default(),
+            Identity::Certificate | Identity::Anonymous => (None, Bytes::new()),
         };
-        if is_renewal && user != self.login.1 {
-            return self.refuse_login(asked, Code::UserChanged, "a new token is for another user");
+        if is_renewal && user != self.login.user {
+            self.refuse_login(
+                request_id,
+                Code::UserChanged,
+                "a new token is for another user",
+            );
+            return;
         }
-        self.awaits = Some(Awaits::Login(asked));
-        self.login = (mechanism.to_owned(), user);
+
+        self.wait = Some(Wait::Login(request_id));
+        self.login = Login {
+            mechanism: mechanism.to_owned(),
+            user,
+        };
         if is_renewal {
-            self.session.renew(&secret, self.login.1.is_some())
+            self.session.renew(&secret, self.login.user.is_some());
         } else {
-            self.session.log_in(Ok(identity))
+            self.session.log_in(Ok(identity));
         }
     }
 
-    /// Responds after a delay, and closes the connection.
-    fn refuse_login(&mut self, asked: Asked, code: Code, reason: &str) {
-        tracing::warn!(peer = %self.session.endpoints().peer, ?reason, "a handshake was refused");
-        self.last_response = Some((asked, code));
+    /// Logs the `reason`, responds with `code` after a delay, and closes the connection.
+    fn refuse_login(&mut self, request_id: RequestId, code: Code, reason: &str) {
+        self.log_refused_handshake(reason);
+        self.last_response = Some((request_id, code));
         self.session.end(End::AnswerLate);
     }
 
-    fn open_vhost(&mut self, asked: Asked, vhost: &str) {
+    fn log_refused_handshake(&self, reason: &str) {
+        let peer = self.session.endpoints().peer;
+        tracing::warn!(%peer, ?reason, "a handshake was refused");
+    }
+
+    /// Asks the session to open the virtual host, if the cluster's formats support the protocol.
+    fn open_vhost(&mut self, request_id: RequestId, vhost: &str) {
         if self.session.catalog().version() < version::STREAM_PROTOCOL {
             let reason = "the stream protocol needs the cluster's newer formats: run 'warrenctl \
                           enable_feature_flag all'";
-            return self.refuse_login(asked, Code::VhostRefused, reason);
+            self.refuse_login(request_id, Code::VhostRefused, reason);
+            return;
         }
-        self.awaits = Some(Awaits::Login(asked));
+
+        self.wait = Some(Wait::Login(request_id));
         self.session.connect(ConnectRequest {
             login: None,
             vhost: vhost.to_owned(),
@@ -178,46 +217,49 @@ impl Connection {
         });
     }
 
+    /// Responds to SaslAuthenticate or Open when the session reports its outcome in `event`.
     pub(super) fn on_login(&mut self, event: Event) {
-        let Some(Awaits::Login(asked)) = self
-            .awaits
-            .take_if(|awaits| matches!(awaits, Awaits::Login(_)))
-        else {
+        let Some(Wait::Login(request_id)) = self.wait else {
             return;
         };
+        self.wait = None;
+
         match event {
             Event::LoggedIn { .. } => {
-                self.respond_with(asked, Code::Ok);
+                self.respond(request_id, Code::Ok);
                 let frame_max = self.settings.frame_max;
                 let heartbeat_s = self.settings.heartbeat_s;
-                self.send(key::TUNE).u32(frame_max).u32(heartbeat_s.into());
+                self.begin_frame(key::TUNE)
+                    .u32(frame_max)
+                    .u32(heartbeat_s.into());
             }
             Event::Connected(Ok(channel)) => {
                 self.channel = channel;
-                self.respond_to_open(asked);
+                self.respond_to_open(request_id);
             }
             Event::Connected(Err(refusal)) => {
-                self.refuse_login(asked, Code::VhostRefused, &refusal.text);
+                self.refuse_login(request_id, Code::VhostRefused, &refusal.text);
             }
             Event::Renewed(Ok(())) => {
-                self.respond_with(asked, Code::Ok);
-                self.review();
+                self.respond(request_id, Code::Ok);
+                self.review_permissions();
             }
             Event::Renewed(Err(RenewalError::VhostRefused(refusal))) => {
-                self.refuse_login(asked, Code::VhostRefused, &refusal.text);
+                self.refuse_login(request_id, Code::VhostRefused, &refusal.text);
             }
+            // The login or the new token is refused.
             _ => {
-                self.last_response = Some((asked, Code::LoginFailed));
+                self.last_response = Some((request_id, Code::LoginFailed));
                 self.session.end(End::AnswerLate);
             }
         }
     }
 
-    /// Tells the client that its virtual host is open.
-    fn respond_to_open(&mut self, asked: Asked) {
-        let (host, port) =
-            self.settings.advertised[usize::from(self.session.greeting().is_encrypted)].clone();
-        self.respond(asked, Code::Ok).map([
+    /// Tells the client that its virtual host is open, and at which address this node is reached.
+    fn respond_to_open(&mut self, request_id: RequestId) {
+        let is_encrypted = self.session.greeting().is_encrypted;
+        let (host, port) = self.settings.advertised(is_encrypted).clone();
+        self.begin_response(request_id, Code::Ok).map([
             ("advertised_host", &*host),
             ("advertised_port", &port.to_string()),
         ]);

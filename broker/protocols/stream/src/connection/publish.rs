@@ -13,23 +13,28 @@ use std::sync::Arc;
 
 use warren_machines::client::BATCH_BYTES_MAX;
 use warren_machines::metadata::{Access, Queue};
-use warren_model::message::bundle::Builder;
+use warren_model::message::bundle::{Builder, Entry};
+use warren_proto::GroupId;
 use warren_proto::queue::{Append, IdRange};
 use warren_session::session::publish::Message;
-use warren_session::session::{Call, Confirm, Expect, NackCause, Need, Refusal, Request};
+use warren_session::session::{Call, Confirm, Expect, NackCause, Need, Request};
 
 use super::listed::ListedPublisher;
-use super::{Awaits, Connection, NAME_LEN_MAX, Stop, code_of};
-use crate::codec::{Asked, Code, Entries, key};
+use super::{Connection, NAME_LEN_MAX, NotPerformed, Wait};
+use crate::codec::{Code, ENTRY_SIZE_FIELD_LEN, Entries, RequestId, key};
 
-/// A bundle is sent when it has the size of a batch, or this many publishing ids. A subscription
-/// from `last` begins with a bundle.
+/// The most publishing ids in a bundle. This also bounds how far back a subscription from `last`
+/// begins, which is at the start of a bundle.
 const IDS_MAX: usize = 256;
-/// The estimated memory of a publisher, and of a bundle that is not confirmed, without their names
-/// and ids.
+/// How many bytes of the frame size limit each id in PublishConfirm or PublishError is given. An id
+/// with its code needs ten.
+const FRAME_BYTES_PER_ID: usize = 16;
+/// The estimated memory of a publisher, without its name.
 const PUBLISHER_BYTES: usize = 512;
+/// The estimated memory of an unconfirmed bundle, without its publishing ids.
 const UNCONFIRMED_BYTES: usize = 128;
 
+/// The publishers of one connection, and their bundles.
 #[derive(Default)]
 pub(super) struct Publishers {
     by_id: BTreeMap<u8, Publisher>,
@@ -37,51 +42,114 @@ pub(super) struct Publishers {
     /// or have ended since.
     named_ids: BTreeSet<u8>,
     /// The number of publishers that were ever declared.
-    declared: u64,
-    open: Option<Bundle>,
-    /// The bundles that wait for their confirms, by their sequence numbers, and the number of the
-    /// last one.
-    unconfirmed: BTreeMap<u64, Sent>,
-    sequence: u64,
+    declared_count: u64,
+    /// The bundle that collects the latest entries, and is not sent yet.
+    open_bundle: Option<Bundle>,
+    /// The bundles that wait for their confirms, by their sequence numbers.
+    unconfirmed: BTreeMap<u64, BundleOrigin>,
+    /// The sequence number of the last bundle that was sent.
+    last_sequence: u64,
+    /// The estimated memory of `unconfirmed`.
     pub(super) unconfirmed_bytes: usize,
 }
 
 struct Publisher {
     stream: Arc<Queue>,
-    /// Tells it apart from others that have had its id.
-    number: u64,
+    key: PublisherKey,
     listed: ListedPublisher,
     /// The publisher has a name, and one of its bundles has failed. It gets no further confirms,
     /// and is about to end.
     has_failed: bool,
 }
 
-struct Bundle {
-    entries: Builder,
-    /// The ids of the entries, if the publisher has a name.
-    stored: Vec<IdRange>,
-    sent: Sent,
-    ids_len: usize,
+/// Identifies a publisher for the whole life of the connection, although clients reuse ids.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct PublisherKey {
+    /// The id that the client has chosen.
+    id: u8,
+    /// The publisher's position among all that the connection has declared, from 1.
+    serial: u64,
 }
 
-/// Whom to tell of a bundle's outcome, and for which publishing ids.
-struct Sent {
-    publisher: (u8, u64),
+/// Entries of one publisher that are appended to its stream together.
+struct Bundle {
+    entries: Builder,
+    /// If the publisher has a name: the publishing ids of `entries`, which exclude duplicates.
+    entry_ids: Vec<IdRange>,
+    origin: BundleOrigin,
+    /// The number of publishing ids in `origin`.
+    id_count: usize,
+}
+
+/// The publisher that is told of a bundle's outcome, and the publishing ids that share the outcome.
+struct BundleOrigin {
+    publisher: PublisherKey,
     ids: Vec<IdRange>,
 }
 
-impl Sent {
-    fn bytes(&self) -> usize {
-        UNCONFIRMED_BYTES + self.ids.capacity() * size_of::<IdRange>()
+impl Publisher {
+    /// Whether the publisher has a name, under which the stream de-duplicates its messages.
+    fn is_named(&self) -> bool {
+        !self.listed.reference.is_empty()
     }
 }
 
-fn last_id(ranges: &[IdRange]) -> Option<u64> {
-    ranges
-        .last()
-        .map(|last| last.first + u64::from(last.len - 1))
+impl Bundle {
+    fn new(publisher: PublisherKey) -> Self {
+        Self {
+            entries: Builder::default(),
+            entry_ids: Vec::new(),
+            origin: BundleOrigin {
+                publisher,
+                ids: Vec::new(),
+            },
+            id_count: 0,
+        }
+    }
+
+    #[inline]
+    fn has_room_for(&self, entry: &Entry<'_>) -> bool {
+        self.entries.bytes() + entry.encoded.len() <= BATCH_BYTES_MAX && self.id_count < IDS_MAX
+    }
+
+    /// Adds an entry. If the publisher `is_named` and the entry is a duplicate within the bundle,
+    /// only its id is kept, so that it is confirmed with the others.
+    #[inline]
+    fn push(&mut self, publishing_id: u64, entry: &Entry<'_>, is_named: bool) {
+        push_id(&mut self.origin.ids, publishing_id);
+        self.id_count += 1;
+
+        if is_named {
+            // Whatever the stream knows, an id that does not exceed an earlier one is a duplicate.
+            if last_id(&self.entry_ids).is_some_and(|last| publishing_id <= last) {
+                return;
+            }
+            push_id(&mut self.entry_ids, publishing_id);
+        }
+        self.entries.push(entry);
+    }
 }
 
+impl BundleOrigin {
+    /// The estimated memory that the bundle takes while it is unconfirmed.
+    fn bytes(&self) -> usize {
+        UNCONFIRMED_BYTES + self.ids.capacity() * size_of::<IdRange>()
+    }
+
+    fn publishing_ids(&self) -> impl Iterator<Item = u64> {
+        self.ids
+            .iter()
+            .flat_map(|range| (0..range.len).map(|index| range.first + u64::from(index)))
+    }
+}
+
+/// The last publishing id in the last of the ranges.
+fn last_id(ranges: &[IdRange]) -> Option<u64> {
+    let range = ranges.last()?;
+    Some(range.first + u64::from(range.len - 1))
+}
+
+/// Appends a publishing id to the ranges. It extends the last range if it follows that directly.
 #[inline]
 fn push_id(ranges: &mut Vec<IdRange>, id: u64) {
     match ranges.last_mut() {
@@ -90,11 +158,26 @@ fn push_id(ranges: &mut Vec<IdRange>, id: u64) {
     }
 }
 
+fn publishing_ids(entries: Entries<'_>) -> impl Iterator<Item = u64> {
+    entries.map(|(publishing_id, _)| publishing_id)
+}
+
+/// The code that a publisher gets for a bundle that was not stored.
+fn nack_code(cause: NackCause) -> Code {
+    match cause {
+        NackCause::Deleted => Code::NoStream,
+        NackCause::Unavailable(_) => Code::NotAvailable,
+        NackCause::Full(_) => Code::InternalError,
+    }
+}
+
 impl Publishers {
+    /// The stream of each publisher.
     pub(super) fn streams(&self) -> impl Iterator<Item = &Arc<Queue>> {
         self.by_id.values().map(|publisher| &publisher.stream)
     }
 
+    /// Describes the publishers for operators.
     pub(super) fn listed(&self) -> Vec<ListedPublisher> {
         self.by_id
             .values()
@@ -102,314 +185,325 @@ impl Publishers {
             .collect()
     }
 
+    /// The estimated memory of the publishers, without their bundles.
     pub(super) fn bytes(&self) -> usize {
         self.by_id.len() * PUBLISHER_BYTES
+    }
+
+    /// Whether a publisher to the stream with this group id has this name. An empty name is never
+    /// in use.
+    fn is_name_in_use(&self, group: GroupId, name: &str) -> bool {
+        if name.is_empty() {
+            return false;
+        }
+        self.by_id
+            .values()
+            .any(|publisher| publisher.stream.group == group && publisher.listed.reference == name)
+    }
+
+    /// Removes the oldest unconfirmed bundle whose sequence number is in `first..=last`.
+    fn take_unconfirmed(&mut self, first: u64, last: u64) -> Option<BundleOrigin> {
+        let (&sequence, _) = self.unconfirmed.range(first..=last).next()?;
+        let origin = self.unconfirmed.remove(&sequence)?;
+        self.unconfirmed_bytes -= origin.bytes();
+        Some(origin)
     }
 }
 
 impl Connection {
+    /// Performs DeclarePublisher. `name` is empty for a publisher without de-duplication. The
+    /// response follows when the stream has answered.
     pub(super) fn declare_publisher(
         &mut self,
-        asked: Asked,
+        request_id: RequestId,
         id: u8,
         name: &str,
         stream: &str,
-    ) -> Result<(), Stop> {
-        if !self.publishers.by_id.contains_key(&id) {
+    ) -> Result<(), NotPerformed> {
+        let is_id_in_use = self.publishers.by_id.contains_key(&id);
+        if !is_id_in_use {
             if name.is_empty() {
                 self.publishers.named_ids.remove(&id);
             } else {
                 self.publishers.named_ids.insert(id);
             }
         }
-        let stream = self.stream(Access::Write, stream)?;
-        let publishers = &mut self.publishers;
-        let has_name = |other: &Publisher| {
-            other.stream.group == stream.group && other.listed.reference == name
-        };
-        let is_taken = publishers.by_id.contains_key(&id)
-            || (!name.is_empty() && publishers.by_id.values().any(has_name));
-        if is_taken || name.len() > NAME_LEN_MAX || self.session.is_alarmed() {
+
+        let stream = self.find_stream(Access::Write, stream)?;
+        let is_duplicate = is_id_in_use || self.publishers.is_name_in_use(stream.group, name);
+        if is_duplicate || name.len() > NAME_LEN_MAX || self.session.is_alarmed() {
             return Err(Code::PreconditionFailed.into());
         }
-        // A session hears of the deletion of those streams only that it has asked for something.
-        self.session.request(
-            self.channel,
-            Request::InspectQueue {
-                name: &stream.name,
-                is_counted: true,
-            },
-        );
-        self.awaits = Some(Awaits::Publisher(asked, id));
-        publishers.declared += 1;
+
+        // A session only learns of a stream's deletion if it has asked that stream for something.
+        let inspect = Request::InspectQueue {
+            name: &stream.name,
+            is_counted: true,
+        };
+        self.session.request(self.channel, inspect);
+        self.wait = Some(Wait::Publisher(request_id, id));
+
+        self.publishers.declared_count += 1;
         let listed = ListedPublisher {
             publisher_id: id,
             reference: name.into(),
             stream: stream.name.to_string(),
-            ..Default::default()
+            ..ListedPublisher::default()
         };
-        publishers.by_id.insert(
-            id,
-            Publisher {
-                stream,
-                number: publishers.declared,
-                listed,
-                has_failed: false,
+        let publisher = Publisher {
+            stream,
+            key: PublisherKey {
+                id,
+                serial: self.publishers.declared_count,
             },
-        );
+            listed,
+            has_failed: false,
+        };
+        self.publishers.by_id.insert(id, publisher);
         Ok(())
     }
 
-    pub(super) fn on_publisher_declared(
-        &mut self,
-        asked: Asked,
-        id: u8,
-        result: Result<(), Refusal>,
-    ) {
-        if result.is_err() {
+    /// Responds to DeclarePublisher with `code`, and removes the publisher if that is a refusal.
+    pub(super) fn on_publisher_declared(&mut self, request_id: RequestId, id: u8, code: Code) {
+        if code != Code::Ok {
             self.publishers.by_id.remove(&id);
         }
-        self.respond_with(
-            asked,
-            result.map_or_else(|refusal| code_of(&refusal), |()| Code::Ok),
-        );
+        self.respond(request_id, code);
     }
 
-    pub(super) fn delete_publisher(&mut self, asked: Asked, id: u8) -> Result<(), Stop> {
+    pub(super) fn delete_publisher(
+        &mut self,
+        request_id: RequestId,
+        id: u8,
+    ) -> Result<(), NotPerformed> {
         self.publishers.named_ids.remove(&id);
         self.publishers.by_id.remove(&id).ok_or(Code::NoPublisher)?;
-        self.respond_with(asked, Code::Ok);
+        self.respond(request_id, Code::Ok);
         Ok(())
     }
 
     /// Removes the publishers of the stream with this group id. Returns the stream if it had any.
-    pub(super) fn end_publishers(&mut self, group: u64) -> Option<Arc<Queue>> {
-        let ended = self
+    pub(super) fn end_publishers(&mut self, group: GroupId) -> Option<Arc<Queue>> {
+        let removed = self
             .publishers
             .by_id
             .extract_if(.., |_, publisher| publisher.stream.group == group);
-        ended.last().map(|(_, publisher)| publisher.stream)
+        let mut stream = None;
+        for (_, publisher) in removed {
+            stream = Some(publisher.stream);
+        }
+        stream
     }
 
-    pub(super) fn publish(&mut self, id: u8, mut entries: Entries<'_>) -> Result<(), Stop> {
+    /// Performs a Publish frame of the publisher with this id.
+    pub(super) fn publish(&mut self, id: u8, entries: Entries<'_>) -> Result<(), NotPerformed> {
         let Some(publisher) = self.publishers.by_id.get(&id) else {
             if !self.publishers.named_ids.contains(&id) {
-                self.send_outcomes(id, entries.map(|(id, _)| id), Code::NoPublisher);
+                self.send_outcomes(id, publishing_ids(entries), Code::NoPublisher);
             }
             return Ok(());
         };
-        let owner = (id, publisher.number);
-        let is_named = !publisher.listed.reference.is_empty();
-        if self
-            .publishers
-            .open
-            .as_ref()
-            .is_none_or(|open| open.sent.publisher != owner)
-        {
+        let publisher_key = publisher.key;
+        let is_named = publisher.is_named();
+
+        // The permission is only checked for a frame that does not continue the open bundle.
+        let open_bundle = self.publishers.open_bundle.as_ref();
+        if open_bundle.is_none_or(|bundle| bundle.origin.publisher != publisher_key) {
             let stream = Arc::clone(&publisher.stream);
             self.send_bundle();
-            match self
-                .session
-                .check(Need::Queue(Access::Write, &stream.name))
-                .map_err(Stop::from)
-            {
-                Err(Stop::Refused(code)) => {
+
+            let permission = self.session.check(Need::Queue(Access::Write, &stream.name));
+            match permission.map_err(NotPerformed::from) {
+                Ok(()) => {}
+                Err(NotPerformed::Postponed) => return Err(NotPerformed::Postponed),
+                Err(NotPerformed::Refused(code)) => {
                     if !is_named {
-                        self.send_outcomes(id, entries.map(|(id, _)| id), code);
+                        self.send_outcomes(id, publishing_ids(entries), code);
                     }
                     self.leave_stream(stream.group);
                     return Ok(());
                 }
-                result => result?,
             }
         }
-        let size_max = self.session.limits().message_size_max;
-        // So no message in a sub-entry is too large either.
-        let plain_max = self.settings.sub_entry_bytes_max.min(size_max as usize);
-        while let Some((publishing_id, entry)) = entries.next() {
-            let too_large = (entry.encoded.len() as u64 - 4 > size_max)
-                .then(|| "a message is larger than amqp.message_size_max".to_owned());
-            if let Some(reason) =
-                too_large.or_else(|| entry.check(plain_max).err().map(|error| error.to_string()))
-            {
-                if is_named {
-                    // If only the publisher ended, its client would repeat the same message for
-                    // ever.
-                    self.fail(
-                        Code::PreconditionFailed,
-                        &format!("the publishing id {publishing_id}: {reason}"),
-                    );
-                    break;
-                }
-                tracing::debug!(peer = %self.session.endpoints().peer, reason, "the rest of a Publish frame is refused");
-                let rest = [publishing_id].into_iter().chain(entries.map(|(id, _)| id));
-                self.send_outcomes(id, rest, Code::PreconditionFailed);
-                break;
-            }
-            let is_full = |open: &Bundle| {
-                open.entries.bytes() + entry.encoded.len() > BATCH_BYTES_MAX
-                    || open.ids_len == IDS_MAX
-            };
-            if self.publishers.open.as_ref().is_some_and(is_full) {
-                self.send_bundle();
-            }
-            let open = self.publishers.open.get_or_insert_with(|| Bundle {
-                entries: Builder::default(),
-                stored: Vec::new(),
-                sent: Sent {
-                    publisher: owner,
-                    ids: Vec::new(),
-                },
-                ids_len: 0,
-            });
-            push_id(&mut open.sent.ids, publishing_id);
-            open.ids_len += 1;
-            // Whatever the stream knows, an id that does not exceed an earlier one is a duplicate.
-            if is_named && Some(publishing_id) <= last_id(&open.stored) {
-                continue;
-            }
-            if is_named {
-                push_id(&mut open.stored, publishing_id);
-            }
-            open.entries.push(&entry);
-        }
+
+        self.bundle_entries(publisher_key, is_named, entries);
         Ok(())
     }
 
+    /// Adds a publisher's entries to the open bundle, and sends each bundle that becomes full. The
+    /// first invalid entry is refused, together with all that follow it.
+    fn bundle_entries(
+        &mut self,
+        publisher: PublisherKey,
+        is_named: bool,
+        mut entries: Entries<'_>,
+    ) {
+        while let Some((publishing_id, entry)) = entries.next() {
+            if let Some(reason) = self.reason_to_refuse(&entry) {
+                if is_named {
+                    // If only the publisher ended, its client would repeat the same message for
+                    // ever.
+                    let reason = format!("the publishing id {publishing_id}: {reason}");
+                    self.close_with_error(Code::PreconditionFailed, &reason);
+                } else {
+                    let peer = self.session.endpoints().peer;
+                    tracing::debug!(%peer, reason, "the rest of a Publish frame is refused");
+                    let refused_ids = std::iter::once(publishing_id).chain(publishing_ids(entries));
+                    self.send_outcomes(publisher.id, refused_ids, Code::PreconditionFailed);
+                }
+                return;
+            }
+
+            if let Some(bundle) = &self.publishers.open_bundle
+                && !bundle.has_room_for(&entry)
+            {
+                self.send_bundle();
+            }
+            let bundle = self
+                .publishers
+                .open_bundle
+                .get_or_insert_with(|| Bundle::new(publisher));
+            bundle.push(publishing_id, &entry, is_named);
+        }
+    }
+
+    /// The text that says why an entry is too large or malformed; `None` if it is valid.
+    #[inline]
+    fn reason_to_refuse(&self, entry: &Entry<'_>) -> Option<String> {
+        let size_max = self.session.limits().message_size_max;
+        if (entry.encoded.len() - ENTRY_SIZE_FIELD_LEN) as u64 > size_max {
+            return Some("a message is larger than amqp.message_size_max".to_owned());
+        }
+
+        // With this limit for a whole sub-entry, none of its messages can be too large either.
+        let uncompressed_max = self.settings.sub_entry_bytes_max.min(size_max as usize);
+        let error = entry.check(uncompressed_max).err()?;
+        Some(error.to_string())
+    }
+
+    /// Sends the open bundle, if there is one, to its stream.
     pub(super) fn send_bundle(&mut self) {
-        let Some(Bundle {
-            entries,
-            stored,
-            sent,
-            ids_len,
-        }) = self.publishers.open.take()
-        else {
+        let Some(bundle) = self.publishers.open_bundle.take() else {
             return;
         };
-        let names_bytes = if stored.is_empty() {
+        // Only a publisher with a name makes the stream remember one.
+        let names_bytes = if bundle.entry_ids.is_empty() {
             0
         } else {
             self.names_bytes()
         };
+
         let publishers = &mut self.publishers;
         let publisher = publishers
             .by_id
-            .get_mut(&sent.publisher.0)
+            .get_mut(&bundle.origin.publisher.id)
             .expect("a bundle is sent before its publisher ends");
-        publisher.listed.published += ids_len as u64;
+        publisher.listed.published += bundle.id_count as u64;
+
         let append = Append {
-            messages: entries.messages,
+            messages: bundle.entries.messages,
             producer: publisher.listed.reference.clone(),
-            ids: stored,
+            ids: bundle.entry_ids,
             names_bytes,
         };
-        let (head, body) = entries.finish();
-        let exchange = "".into();
-        let routing_key = publisher.stream.name.as_str().into();
-        let body = vec![body].into();
-        let bundle = Message {
-            exchange,
-            routing_key,
+        let (head, body) = bundle.entries.finish();
+        let message = Message {
+            exchange: "".into(),
+            routing_key: publisher.stream.name.as_str().into(),
             head,
-            body,
+            body: vec![body].into(),
             is_mandatory: false,
             is_settled: false,
         };
         self.session.call(
             self.channel,
             publisher.stream.group,
-            Call::Append(&bundle, append),
+            Call::Append(&message, append),
             Expect::Confirm,
         );
-        (publishers.sequence, publishers.unconfirmed_bytes) = (
-            publishers.sequence + 1,
-            publishers.unconfirmed_bytes + sent.bytes(),
-        );
-        publishers.unconfirmed.insert(publishers.sequence, sent);
+
+        publishers.last_sequence += 1;
+        publishers.unconfirmed_bytes += bundle.origin.bytes();
+        let previous = publishers
+            .unconfirmed
+            .insert(publishers.last_sequence, bundle.origin);
+        assert!(previous.is_none(), "each bundle has its own number");
     }
 
-    /// Tells the publishers of the bundles whose outcome is known, and ends those with a name whose
-    /// bundles have failed.
-    pub(super) fn confirm(&mut self) {
+    /// Tells the publishers of the bundles whose outcome is known. If a bundle of a publisher with
+    /// a name has failed, the connection leaves that publisher's stream instead.
+    pub(super) fn send_confirms(&mut self) {
         let mut confirms = Vec::new();
-        let mut failed_streams = BTreeSet::new();
         self.session.take_confirms(self.channel, &mut confirms);
+
+        let mut failed_streams = BTreeSet::new();
         for confirm in confirms {
-            let (numbers, code) = match confirm {
-                Confirm::Ack { tag, multiple } => (if multiple { 0 } else { tag }..=tag, Code::Ok),
-                Confirm::Nack {
+            let (first, last, code) = match confirm {
+                Confirm::Ack {
                     tag,
-                    cause: NackCause::Deleted,
-                } => (tag..=tag, Code::NoStream),
-                Confirm::Nack {
-                    tag,
-                    cause: NackCause::Unavailable(_),
-                } => (tag..=tag, Code::NotAvailable),
-                Confirm::Nack {
-                    tag,
-                    cause: NackCause::Full(_),
-                } => (tag..=tag, Code::InternalError),
+                    multiple: true,
+                } => (0, tag, Code::Ok),
+                Confirm::Ack { tag, .. } => (tag, tag, Code::Ok),
+                Confirm::Nack { tag, cause } => (tag, tag, nack_code(cause)),
             };
-            for (_, sent) in
-                Vec::from_iter(self.publishers.unconfirmed.extract_if(numbers, |_, _| true))
-            {
-                self.publishers.unconfirmed_bytes -= sent.bytes();
-                let (id, number) = sent.publisher;
-                let Some(publisher) = self.publishers.by_id.get_mut(&id) else {
+            while let Some(origin) = self.publishers.take_unconfirmed(first, last) {
+                let Some(publisher) = self.publishers.by_id.get_mut(&origin.publisher.id) else {
                     continue;
                 };
-                if publisher.number != number || publisher.has_failed {
+                if publisher.key != origin.publisher || publisher.has_failed {
                     continue;
                 }
-                if code != Code::Ok && !publisher.listed.reference.is_empty() {
+
+                if code != Code::Ok && publisher.is_named() {
                     publisher.has_failed = true;
                     failed_streams.insert(publisher.stream.group);
-                    continue;
+                } else {
+                    self.send_outcomes(origin.publisher.id, origin.publishing_ids(), code);
                 }
-                let ids = sent
-                    .ids
-                    .iter()
-                    .flat_map(|range| (0..range.len).map(|nth| range.first + u64::from(nth)));
-                self.send_outcomes(id, ids, code);
             }
         }
+
         for group in failed_streams {
             self.leave_stream(group);
         }
     }
 
-    /// Sends PublishConfirm, or PublishError with any other code.
-    fn send_outcomes(&mut self, publisher: u8, ids: impl Iterator<Item = u64>, code: Code) {
-        let per_frame = if self.frame_max == 0 {
+    /// Sends PublishConfirm for these publishing ids if `code` is [`Code::Ok`], and PublishError
+    /// otherwise. Uses as many frames as the size limit requires.
+    fn send_outcomes(&mut self, publisher_id: u8, ids: impl Iterator<Item = u64>, code: Code) {
+        let is_confirm = code == Code::Ok;
+        let key = if is_confirm {
+            key::PUBLISH_CONFIRM
+        } else {
+            key::PUBLISH_ERROR
+        };
+        let ids_per_frame = if self.frame_max == 0 {
             IDS_MAX
         } else {
-            (self.frame_max as usize / 16).max(1)
+            (self.frame_max as usize / FRAME_BYTES_PER_ID).max(1)
         };
+
         let mut ids = ids.peekable();
         let mut count = 0;
         while ids.peek().is_some() {
-            let mut frame = self.send(if code == Code::Ok {
-                key::PUBLISH_CONFIRM
-            } else {
-                key::PUBLISH_ERROR
+            let mut frame = self.begin_frame(key);
+            frame.u8(publisher_id);
+            frame.list(ids.by_ref().take(ids_per_frame), |frame, id| {
+                count += 1;
+                frame.u64(id);
+                if !is_confirm {
+                    frame.u16(code as u16);
+                }
+                frame
             });
-            frame
-                .u8(publisher)
-                .list(ids.by_ref().take(per_frame), |frame, id| {
-                    count += 1;
-                    if code == Code::Ok {
-                        frame.u64(id)
-                    } else {
-                        frame.u64(id).u16(code as u16)
-                    }
-                });
         }
-        if let Some(Publisher { listed, .. }) = self.publishers.by_id.get_mut(&publisher) {
-            *(if code == Code::Ok {
-                &mut listed.confirmed
+
+        if let Some(publisher) = self.publishers.by_id.get_mut(&publisher_id) {
+            if is_confirm {
+                publisher.listed.confirmed += count;
             } else {
-                &mut listed.errored
-            }) += count;
+                publisher.listed.errored += count;
+            }
         }
     }
 }

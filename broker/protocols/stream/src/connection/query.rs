@@ -6,53 +6,81 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use warren_machines::metadata::{Access, Queue};
+use warren_proto::GroupId;
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::queue::stream_request::Kind;
 use warren_proto::queue::{NamedNumber, StreamAnswer, StreamFrom, StreamRequest, stream_from::At};
 use warren_session::session::consume::StreamOptions;
 use warren_session::session::{Call, Expect, Refusal};
 
-use super::{Awaits, Connection, NAME_LEN_MAX, Stop, code_of};
-use crate::codec::{Asked, Code, key};
+use super::{Connection, NAME_LEN_MAX, NotPerformed, Wait, refusal_code};
+use crate::codec::{Code, RequestId, key, offset_type};
 
-/// The type of a start that is an offset.
-pub(super) const OFFSET_TYPE: u16 = 4;
 /// The most queries of one connection that wait for their streams: as many as there are numbers for
 /// calls.
 const QUERIES_MAX: usize = 256;
 
+/// A connection's unanswered queries, and the offsets that it has yet to store.
 #[derive(Default)]
 pub(super) struct Queries {
-    /// By the numbers of their calls.
-    asked: BTreeMap<u8, Query>,
-    /// The queries for a time that need a probe, and the one that has it, with its consumer.
-    unprobed: VecDeque<(Query, u64)>,
-    probe: Option<(Query, u64, u32)>,
+    /// The queries that wait for their streams' replies, by the numbers of their calls.
+    pending: BTreeMap<u8, Query>,
+    /// The queries for a time that wait for the probe to become free.
+    waiting_for_probe: VecDeque<TimeQuery>,
+    probe: Option<Probe>,
     /// The offsets that are not sent yet, by their stream's group id and their name. Only the last
     /// one of a name matters.
-    unsent: BTreeMap<(u64, String), u64>,
+    unsent_offsets: BTreeMap<(GroupId, String), u64>,
 }
 
+/// A client's request that a stream has to answer.
 struct Query {
-    asked: Asked,
+    request_id: RequestId,
     stream: Arc<Queue>,
-    /// Set if it asks for the offset at this time. The stream's index only knows roughly where that
-    /// is, so a *probe* follows: a consumer that reads one chunk.
+    /// Set if the request asks for the offset at this time, which needs a [`Probe`].
     time_ms: Option<u64>,
 }
 
+/// A query for the offset at a time, after the stream's reply.
+struct TimeQuery {
+    query: Query,
+    /// The stream's next offset according to that reply. It is the answer if no message is as new
+    /// as the time.
+    next_offset: u64,
+}
+
+/// A consumer that reads one chunk to find the offset at a time, because the stream's index only
+/// knows it roughly. A connection has one at a time.
+struct Probe {
+    time_query: TimeQuery,
+    consumer: u32,
+}
+
+/// What a probe for the offset at a time has found.
+#[derive(Clone, Copy)]
+pub(super) enum ProbeOutcome {
+    /// The offset of the first message that is as new as the time.
+    Found(u64),
+    /// No message is as new as the time.
+    NoMessage,
+    Failed(Code),
+}
+
 impl Queries {
+    /// Whether so many queries are unanswered that further requests must wait.
     pub(super) fn is_full(&self) -> bool {
-        self.asked.len() + self.unprobed.len() >= QUERIES_MAX
+        self.pending.len() + self.waiting_for_probe.len() >= QUERIES_MAX
     }
 
+    /// Whether a query waits for the probe, and the probe is free.
     pub(super) fn has_new_probe(&self) -> bool {
-        self.probe.is_none() && !self.unprobed.is_empty()
+        self.probe.is_none() && !self.waiting_for_probe.is_empty()
     }
 }
 
 impl Connection {
-    pub(super) fn call(&mut self, group: u64, request: Kind, expect: Expect) {
+    /// Sends a request to the stream with this group id.
+    pub(super) fn call_stream(&mut self, group: GroupId, request: Kind, expect: Expect) {
         let request = StreamRequest {
             kind: Some(request),
             names_bytes: self.names_bytes(),
@@ -65,224 +93,243 @@ impl Connection {
         );
     }
 
-    /// A stream's share of the memory for producers' names, and again for offsets' names. They stay
-    /// when their clients leave.
+    /// How much memory one stream may use for producers' names, and how much again for the names
+    /// of stored offsets. Both need a limit because they stay when their clients leave.
     pub(super) fn names_bytes(&mut self) -> u64 {
-        (self.session.limits().topology_bytes_max
-            / 2
-            / self.session.catalog().stream_count().max(1)) as u64
+        let bytes_per_kind = self.session.limits().topology_bytes_max / 2;
+        let stream_count = self.session.catalog().stream_count().max(1);
+        (bytes_per_kind / stream_count) as u64
     }
 
-    /// The frame has no response, so the client does not hear of a refusal.
+    /// Performs StoreOffset. The offset is sent to its stream when the input is processed. The
+    /// frame has no response, so a refusal is only logged.
     pub(super) fn store_offset(
         &mut self,
         name: &str,
-        stream: &str,
+        stream_name: &str,
         offset: u64,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), NotPerformed> {
         self.session.add_work(1);
-        match self.stream(Access::Read, stream) {
+        let reason = match self.find_stream(Access::Read, stream_name) {
             Ok(stream) if name.len() <= NAME_LEN_MAX => {
-                _ = self
-                    .queries
-                    .unsent
-                    .insert((stream.group, name.into()), offset)
+                self.queries
+                    .unsent_offsets
+                    .insert((stream.group, name.into()), offset);
+                return Ok(());
             }
-            Err(Stop::Later) => return Err(Stop::Later),
-            _ if std::mem::replace(&mut self.has_lost_offset, true) => {}
-            found => {
-                let peer = self.session.endpoints().peer;
-                let reason = match found {
-                    Ok(_) => "its name has more than 255 bytes",
-                    Err(Stop::Refused(Code::NoStream)) => "the stream does not exist",
-                    Err(_) => "the user may not read from the stream",
-                };
-                tracing::warn!(%peer, stream = %format_args!("{stream:.255?}"), reason, "an offset is not stored");
-            }
+            Ok(_) => "its name has more than 255 bytes",
+            Err(NotPerformed::Postponed) => return Err(NotPerformed::Postponed),
+            Err(NotPerformed::Refused(Code::NoStream)) => "the stream does not exist",
+            Err(NotPerformed::Refused(_)) => "the user may not read from the stream",
+        };
+
+        if !self.has_logged_lost_offset {
+            self.has_logged_lost_offset = true;
+            let peer = self.session.endpoints().peer;
+            let stream = format!("{stream_name:.255?}");
+            tracing::warn!(%peer, %stream, reason, "an offset is not stored");
         }
         Ok(())
     }
 
+    /// Sends the offsets that StoreOffset frames have left to their streams.
     pub(super) fn send_offsets(&mut self) {
-        for ((group, name), number) in std::mem::take(&mut self.queries.unsent) {
-            self.call(
-                group,
-                Kind::StoreOffset(NamedNumber { name, number }),
-                Expect::Nothing,
-            );
+        for ((group, name), offset) in std::mem::take(&mut self.queries.unsent_offsets) {
+            let request = Kind::StoreOffset(NamedNumber {
+                name,
+                number: offset,
+            });
+            self.call_stream(group, request, Expect::Nothing);
         }
     }
 
-    /// QueryOffset and QueryPublisherSequence.
-    pub(super) fn query_name(
+    /// Performs QueryOffset or QueryPublisherSequence: asks the stream for the offset or for the
+    /// highest publishing id that it keeps under `name`.
+    pub(super) fn query_by_name(
         &mut self,
-        asked: Asked,
+        request_id: RequestId,
         name: &str,
         stream: &str,
-    ) -> Result<(), Stop> {
-        let stream = self.stream(Access::Read, stream)?;
-        let kind = if asked.key == key::QUERY_OFFSET {
-            Kind::QueryOffset
+    ) -> Result<(), NotPerformed> {
+        let stream = self.find_stream(Access::Read, stream)?;
+        let request = if request_id.key == key::QUERY_OFFSET {
+            Kind::QueryOffset(name.to_owned())
         } else {
-            Kind::QuerySequence
+            Kind::QuerySequence(name.to_owned())
         };
-        self.ask(
-            Query {
-                asked,
-                stream,
-                time_ms: None,
-            },
-            kind(name.to_owned()),
-        );
+        let query = Query {
+            request_id,
+            stream,
+            time_ms: None,
+        };
+        self.send_query(query, request);
         Ok(())
     }
 
-    /// ResolveOffsetSpec, and StreamStats without a `start`.
-    pub(super) fn resolve(
+    /// Performs ResolveOffsetSpec, which asks for the offset of `start`. Without a `start` it
+    /// performs StreamStats, which asks for the stream's first and last offsets.
+    pub(super) fn query_offsets(
         &mut self,
-        asked: Asked,
+        request_id: RequestId,
         stream: &str,
         start: Option<At>,
-    ) -> Result<(), Stop> {
-        let stream = self.stream(Access::Read, stream)?;
-        let time_ms = if let Some(At::TimeMs(time_ms)) = start {
-            Some(time_ms)
-        } else {
-            None
+    ) -> Result<(), NotPerformed> {
+        let stream = self.find_stream(Access::Read, stream)?;
+        let time_ms = match start {
+            Some(At::TimeMs(time_ms)) => Some(time_ms),
+            _ => None,
         };
-        self.ask(
-            Query {
-                asked,
-                stream,
-                time_ms,
-            },
-            Kind::Resolve(StreamFrom {
-                at: start,
-                not_before_ms: 0,
-            }),
-        );
+        let query = Query {
+            request_id,
+            stream,
+            time_ms,
+        };
+        let from = StreamFrom {
+            at: start,
+            not_before_ms: 0,
+        };
+        self.send_query(query, Kind::Resolve(from));
         Ok(())
     }
 
-    fn ask(&mut self, query: Query, request: Kind) {
-        let number = (0..=u8::MAX).find(|number| !self.queries.asked.contains_key(number));
-        let number = number.expect("a request waits while there are too many queries");
-        self.call(query.stream.group, request, Expect::Reply(number));
-        self.queries.asked.insert(number, query);
+    /// Sends `request` to the query's stream under a free call number, and keeps the query until
+    /// the reply with that number arrives.
+    fn send_query(&mut self, query: Query, request: Kind) {
+        let number = (0..=u8::MAX)
+            .find(|number| !self.queries.pending.contains_key(number))
+            .expect("a request waits while there are too many queries");
+        self.call_stream(query.stream.group, request, Expect::Reply(number));
+        self.queries.pending.insert(number, query);
     }
 
+    /// Handles a stream's reply to the call with this number: responds to the client, or queues a
+    /// query for a time for the probe.
     pub(super) fn on_reply(&mut self, number: u8, reply: Result<Reply, Refusal>) {
-        let Some(query) = self.queries.asked.remove(&number) else {
+        let Some(query) = self.queries.pending.remove(&number) else {
             return;
         };
-        let answer = if let Ok(Reply::Answer(answer)) = reply {
-            StreamAnswer::decode(answer).ok()
-        } else {
-            None
+        let request_id = query.request_id;
+        let answer = match reply {
+            Ok(Reply::Answer(answer)) => StreamAnswer::decode(answer).ok(),
+            _ => None,
         };
-        let (
-            asked,
-            Some(StreamAnswer {
-                value,
-                first,
-                last,
-                next,
-            }),
-        ) = (query.asked, answer)
-        else {
+        let Some(answer) = answer else {
             let exists = self.session.catalog().has_queue(query.stream.group);
-            return self.respond_with(
-                query.asked,
-                if exists {
-                    Code::NotAvailable
-                } else {
-                    Code::NoStream
-                },
-            );
+            let code = if exists {
+                Code::NotAvailable
+            } else {
+                Code::NoStream
+            };
+            self.respond(request_id, code);
+            return;
         };
-        match (asked.key, value) {
-            (key::STATS, _) => {
-                let newest = next.saturating_sub(1);
-                let all = [
-                    ("first_chunk_id", first),
-                    ("last_chunk_id", last),
-                    ("committed_chunk_id", last),
-                    ("committed_offset", newest),
-                ];
-                // All are -1 while the stream is empty.
-                let put = |offset| if first == next { u64::MAX } else { offset };
-                self.respond(asked, Code::Ok)
-                    .list(all, |frame, (name, offset)| {
-                        frame.str(name).u64(put(offset))
-                    });
+
+        match request_id.key {
+            key::STATS => self.respond_with_stats(request_id, &answer),
+            key::RESOLVE_OFFSET if query.time_ms.is_some() => {
+                let time_query = TimeQuery {
+                    query,
+                    next_offset: answer.next,
+                };
+                self.queries.waiting_for_probe.push_back(time_query);
             }
-            (key::RESOLVE_OFFSET, _) if query.time_ms.is_some() => {
-                self.queries.unprobed.push_back((query, next))
+            key::RESOLVE_OFFSET => {
+                self.respond_with_offset(request_id, answer.value.unwrap_or(answer.next));
             }
-            (key::RESOLVE_OFFSET, _) => drop(
-                self.respond(asked, Code::Ok)
-                    .u16(OFFSET_TYPE)
-                    .u64(value.unwrap_or(next)),
-            ),
-            (key::QUERY_OFFSET, None) => self.respond_with(asked, Code::NoOffset),
-            (_, value) => drop(self.respond(asked, Code::Ok).u64(value.unwrap_or(0))),
+            key::QUERY_OFFSET if answer.value.is_none() => self.respond(request_id, Code::NoOffset),
+            // The stored offset, or the highest publishing id. An unknown producer's is 0.
+            _ => {
+                self.begin_response(request_id, Code::Ok)
+                    .u64(answer.value.unwrap_or(0));
+            }
         }
     }
 
-    pub(super) fn start_probe(&mut self) {
-        while self.awaits.is_none()
-            && self.queries.probe.is_none()
-            && self.session.may_work()
-            && let Some((query, next)) = self.queries.unprobed.pop_front()
-        {
-            let from = Some(StreamFrom {
-                at: query.time_ms.map(At::TimeMs),
-                not_before_ms: 0,
+    /// Sends the response to StreamStats.
+    fn respond_with_stats(&mut self, request_id: RequestId, answer: &StreamAnswer) {
+        /// The value of all statistics while the stream is empty. Clients read it as -1.
+        const NO_OFFSET: u64 = u64::MAX;
+
+        let is_empty = answer.first == answer.next;
+        let statistics = [
+            ("first_chunk_id", answer.first),
+            ("last_chunk_id", answer.last),
+            ("committed_chunk_id", answer.last),
+            ("committed_offset", answer.next.saturating_sub(1)),
+        ];
+        self.begin_response(request_id, Code::Ok)
+            .list(statistics, |frame, (name, offset)| {
+                frame
+                    .str(name)
+                    .u64(if is_empty { NO_OFFSET } else { offset })
             });
-            match self.consume(
-                0,
-                &query.stream,
-                StreamOptions {
-                    from,
-                    chunk_bytes: 1,
-                    ..StreamOptions::default()
-                },
-                None,
-            ) {
+    }
+
+    /// Sends the response to ResolveOffsetSpec.
+    fn respond_with_offset(&mut self, request_id: RequestId, offset: u64) {
+        self.begin_response(request_id, Code::Ok)
+            .u16(offset_type::OFFSET)
+            .u64(offset);
+    }
+
+    /// Starts the probe for the next query that waits for it, if the probe and the channel are
+    /// free.
+    pub(super) fn start_probe(&mut self) {
+        while self.wait.is_none() && self.queries.probe.is_none() && self.session.may_work() {
+            let Some(time_query) = self.queries.waiting_for_probe.pop_front() else {
+                return;
+            };
+            let query = &time_query.query;
+            let options = StreamOptions {
+                from: Some(StreamFrom {
+                    at: query.time_ms.map(At::TimeMs),
+                    not_before_ms: 0,
+                }),
+                chunk_bytes: 1,
+                ..StreamOptions::default()
+            };
+
+            match self.start_consumer(0, &query.stream, options, None) {
                 Ok(consumer) => {
-                    (self.queries.probe, self.awaits) =
-                        (Some((query, next, consumer)), Some(Awaits::Probe))
+                    self.queries.probe = Some(Probe {
+                        time_query,
+                        consumer,
+                    });
+                    self.wait = Some(Wait::Probe);
                 }
-                Err(refusal) => self.respond_with(query.asked, code_of(&refusal)),
+                Err(refusal) => self.respond(query.request_id, refusal_code(&refusal)),
             }
         }
     }
 
+    /// Lets the probe's consumer read one chunk once it has started.
     pub(super) fn on_probe_started(&mut self, result: Result<(), Refusal>) {
-        let Some((.., consumer)) = self.queries.probe else {
+        let Some(Probe { consumer, .. }) = self.queries.probe else {
             return;
         };
         match result {
+            // The grant drains, so the stream also answers if it has no such chunk.
             Ok(()) => self.session.grant(consumer, 1, true, false),
-            Err(refusal) => self.end_probe(consumer, Some(Err(code_of(&refusal)))),
+            Err(refusal) => self.end_probe(consumer, ProbeOutcome::Failed(refusal_code(&refusal))),
         }
     }
 
-    /// Responds with the offset that this consumer has `found`, if it is the probe. Without one, no
-    /// message was as new as the time when the stream was first asked.
-    pub(super) fn end_probe(&mut self, consumer: u32, found: Option<Result<u64, Code>>) {
-        let Some((query, next, _)) = self.queries.probe.take_if(|(.., probe)| *probe == consumer)
+    /// Ends the probe and responds to its query. Does nothing unless `consumer` is the probe's.
+    pub(super) fn end_probe(&mut self, consumer: u32, outcome: ProbeOutcome) {
+        let Some(probe) = self
+            .queries
+            .probe
+            .take_if(|probe| probe.consumer == consumer)
         else {
             return;
         };
         self.session.detach(self.channel, consumer);
-        match found.unwrap_or(Ok(next)) {
-            Ok(offset) => drop(
-                self.respond(query.asked, Code::Ok)
-                    .u16(OFFSET_TYPE)
-                    .u64(offset),
-            ),
-            Err(code) => self.respond_with(query.asked, code),
+
+        let TimeQuery { query, next_offset } = probe.time_query;
+        match outcome {
+            ProbeOutcome::Found(offset) => self.respond_with_offset(query.request_id, offset),
+            ProbeOutcome::NoMessage => self.respond_with_offset(query.request_id, next_offset),
+            ProbeOutcome::Failed(code) => self.respond(query.request_id, code),
         }
     }
 }

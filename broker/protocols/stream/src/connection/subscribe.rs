@@ -1,11 +1,13 @@
 //! Subscriptions, their credit and their chunks, and their turns in a consumer group.
 //!
-//! A subscription is a consumer of the session that reads. In a group it is a consumer that only
-//! holds its place there, and it has a second, hidden one that reads for as long as the client is
-//! active:
+//! An ordinary subscription is one consumer of the session, its *reader*. A member of a consumer
+//! group has one consumer that only holds its membership. While the member is the active one, which
+//! is called its *turn*, it has a second, hidden consumer as its reader:
 //!
 //! ```text
-//!   Turn ──▶ ConsumerUpdate(1) ── the client's start ──▶ reads ── Turn is over ──▶ ConsumerUpdate(0) ── response ──▶ release
+//!   the turn begins ──▶ ConsumerUpdate(active) ──▶ the client responds ──▶ the reader starts
+//!   the turn is over ──▶ the reader ends, ConsumerUpdate(inactive) ──▶ the client responds
+//!                    ──▶ the turn is released
 //! ```
 
 use std::sync::Arc;
@@ -15,6 +17,7 @@ use prost::Message as _;
 use warren_machines::metadata::{Access, Queue};
 use warren_model::output::{Output, Sink as _};
 use warren_model::types::Table;
+use warren_proto::GroupId;
 use warren_proto::queue::stream_request::Kind;
 use warren_proto::queue::{Member, StreamFrom, Turn, stream_from::At};
 use warren_proto::record::ChunkHead;
@@ -22,9 +25,10 @@ use warren_session::session::consume::{Consume, StreamOptions};
 use warren_session::session::{Expect, Parcel, Reason, Refusal};
 
 use super::listed::ListedSubscription;
-use super::{Awaits, Connection, NAME_LEN_MAX, Stop, code_of};
-use crate::arguments::table;
-use crate::codec::{Asked, Code, Writer, get, key};
+use super::query::ProbeOutcome;
+use super::{Connection, NAME_LEN_MAX, NotPerformed, Wait};
+use crate::arguments::properties_table;
+use crate::codec::{Code, RequestId, Subscribe, Writer, key, map_value};
 
 /// The usual size limit for a chunk's entries: what a leader adds to its log at once.
 const CHUNK_BYTES: u32 = 128 << 10;
@@ -34,168 +38,252 @@ const DELIVER_HEAD_LEN: u32 = 65;
 const UPDATE_TIMEOUT_MS: u64 = 60_000;
 /// The estimated memory of a subscription, without its properties.
 const SUBSCRIPTION_BYTES: usize = 512;
+/// The estimated memory of one copy of a property, without its key and value.
+const PROPERTY_BYTES: usize = 64;
+/// How many copies of a subscription's properties the estimate of its memory counts.
+const PROPERTY_COPIES: usize = 3;
 
 pub(super) struct Subscription {
     pub(super) stream: Arc<Queue>,
-    /// How its readers begin.
+    /// The options with which a reader is started.
     options: StreamOptions,
-    /// The consumer that reads, and how many chunks it has delivered.
-    reader: Option<(u32, u64)>,
-    place: Option<Place>,
+    /// `None` while the subscription is an inactive member of a consumer group.
+    reader: Option<ChunkReader>,
+    /// Set if the subscription is a member of a consumer group.
+    membership: Option<Membership>,
     pub(super) listed: ListedSubscription,
+    /// The subscription's estimated memory.
     bytes: usize,
 }
 
-/// A subscription's place in its group.
-#[derive(Default)]
-struct Place {
-    /// The consumer that holds it, and whether the client knows that it has subscribed.
+/// The consumer that reads a subscription's chunks.
+#[derive(Clone, Copy)]
+struct ChunkReader {
     consumer: u32,
-    is_started: bool,
-    /// The latest that the stream has said.
-    turn: Turn,
-    /// The turn for which the client was last told to be active, and the last one that was
-    /// released.
-    taken: u64,
-    released: u64,
-    update: Option<Update>,
+    delivered_chunks: u64,
 }
 
-/// A ConsumerUpdate without a response.
+/// A subscription's membership in a consumer group.
+#[derive(Default)]
+struct Membership {
+    /// The consumer that represents the subscription in the group. It reads nothing.
+    consumer: u32,
+    /// Whether the client has the response to its Subscribe.
+    is_started: bool,
+    /// The latest turn of which the stream has notified the member.
+    turn: Turn,
+    /// The number of the turn for which the client was last told to be active.
+    activated_turn: u64,
+    /// The number of the last turn that the member has released.
+    released_turn: u64,
+    pending_update: Option<PendingUpdate>,
+}
+
+/// A ConsumerUpdate to which the client has not responded yet.
 #[derive(Clone, Copy)]
-struct Update {
+struct PendingUpdate {
     correlation: u32,
+    /// Whether the update tells the subscription to become active, or else to step down.
     is_active: bool,
-    due_ms: u64,
+    deadline_ms: u64,
+}
+
+/// What brings the client of a group's member in line with the member's turn.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TurnStep {
+    /// Tell the client that it is active.
+    Activate,
+    /// Stop reading, and tell the client that it is inactive.
+    Deactivate,
+    /// Tell the stream that the client has stepped down.
+    Release,
+}
+
+impl ChunkReader {
+    fn new(consumer: u32) -> Self {
+        Self {
+            consumer,
+            delivered_chunks: 0,
+        }
+    }
+}
+
+impl Membership {
+    /// The next step for a client that is active or not. `None` if it is in line with the turn, or
+    /// if a response from it or to it is outstanding.
+    fn next_step(&self, is_client_active: bool) -> Option<TurnStep> {
+        if !self.is_started || self.pending_update.is_some() {
+            return None;
+        }
+
+        let is_new_turn = self.turn.number != self.activated_turn;
+        if is_client_active {
+            (self.turn.is_over || is_new_turn).then_some(TurnStep::Deactivate)
+        } else if self.turn.is_over {
+            (self.turn.number != self.released_turn).then_some(TurnStep::Release)
+        } else {
+            is_new_turn.then_some(TurnStep::Activate)
+        }
+    }
 }
 
 impl Subscription {
+    /// The subscription's estimated memory.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(super) fn update_due_ms(&self) -> Option<u64> {
-        Some(self.place.as_ref()?.update?.due_ms)
+    fn pending_update(&self) -> Option<PendingUpdate> {
+        self.membership.as_ref()?.pending_update
     }
 
+    /// The subscription's consumers: its reader, and the one that holds its membership.
     fn consumers(&self) -> impl Iterator<Item = u32> + use<> {
-        self.reader
-            .map(|(reader, _)| reader)
-            .into_iter()
-            .chain(self.place.as_ref().map(|place| place.consumer))
+        let reader = self.reader.map(|reader| reader.consumer);
+        let member = self
+            .membership
+            .as_ref()
+            .map(|membership| membership.consumer);
+        reader.into_iter().chain(member)
+    }
+}
+
+/// Estimates the memory of a subscription with these properties.
+fn estimate_bytes(properties: &[(&str, &str)]) -> usize {
+    let properties_bytes: usize = properties
+        .iter()
+        .map(|(key, value)| PROPERTY_BYTES + key.len() + value.len())
+        .sum();
+    SUBSCRIPTION_BYTES + PROPERTY_COPIES * properties_bytes
+}
+
+fn stream_from(start: At) -> StreamFrom {
+    StreamFrom {
+        at: Some(start),
+        not_before_ms: 0,
     }
 }
 
 impl Connection {
+    /// Performs Subscribe. The response follows when the subscription's consumer has started.
     pub(super) fn subscribe(
         &mut self,
-        asked: Asked,
-        id: u8,
-        stream: &str,
-        (start, credit): (At, u16),
-        given: &[(&str, &str)],
-    ) -> Result<(), Stop> {
-        let stream = self.stream(Access::Read, stream)?;
+        request_id: RequestId,
+        request: &Subscribe<'_>,
+    ) -> Result<(), NotPerformed> {
+        let id = request.id;
+        let properties = &request.properties;
+        let stream = self.find_stream(Access::Read, request.stream)?;
         if self.subscriptions.contains_key(&id) {
             return Err(Code::SubscriptionInUse.into());
         }
-        let name = get(given, "name").unwrap_or_default();
-        let is_single = get(given, "single-active-consumer") == Some("true");
-        if name.len() > NAME_LEN_MAX || (is_single && name.is_empty()) {
-            return Err(Code::PreconditionFailed.into());
-        }
-        let member = is_single.then(|| Member {
-            group: name.into(),
-            partition: self.partition(get(given, "super-stream"), &stream),
-        });
-        let filter = given
-            .iter()
-            .filter(|(key, _)| key.starts_with("filter."))
-            .map(|(_, value)| (*value).to_owned());
-        let room = if self.frame_max == 0 {
-            CHUNK_BYTES
-        } else {
-            self.frame_max.saturating_sub(DELIVER_HEAD_LEN)
+
+        let member = self.requested_membership(properties, &stream)?;
+        let is_member = member.is_some();
+        let options = self.reader_options(request);
+        let first_options = StreamOptions {
+            member,
+            ..options.clone()
         };
-        let options = StreamOptions {
-            from: Some(StreamFrom {
-                at: Some(start),
-                not_before_ms: 0,
-            }),
-            filter: filter.collect(),
-            match_unfiltered: get(given, "match-unfiltered") == Some("true"),
-            chunk_bytes: room.clamp(1, CHUNK_BYTES),
-            member: None,
-        };
-        let consumer = self.consume(
-            id,
-            &stream,
-            StreamOptions {
-                member,
-                ..options.clone()
-            },
-            Some(table(given)),
-        )?;
+        let arguments = Some(properties_table(properties));
+        let consumer = self.start_consumer(id, &stream, first_options, arguments)?;
+
         let listed = ListedSubscription {
             subscription_id: id,
             consumer,
             stream: stream.name.to_string(),
-            credits: credit.into(),
-            active: !is_single,
-            is_single,
-            properties: given
+            credits: request.credit.into(),
+            active: !is_member,
+            is_single: is_member,
+            properties: properties
                 .iter()
                 .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
                 .collect(),
             ..ListedSubscription::default()
         };
-        let bytes = SUBSCRIPTION_BYTES
-            + given
-                .iter()
-                .map(|(key, value)| 3 * (64 + key.len() + value.len()))
-                .sum::<usize>();
-        let (reader, place) = if is_single {
-            (
-                None,
-                Some(Place {
-                    consumer,
-                    ..Place::default()
-                }),
-            )
-        } else {
-            (Some((consumer, 0)), None)
+        let mut subscription = Subscription {
+            stream,
+            options,
+            reader: None,
+            membership: None,
+            listed,
+            bytes: estimate_bytes(properties),
         };
-        self.subscriptions.insert(
-            id,
-            Subscription {
-                stream,
-                options,
-                reader,
-                place,
-                listed,
-                bytes,
-            },
-        );
-        self.awaits = Some(Awaits::Consumer(Some(asked), id));
+        if is_member {
+            subscription.membership = Some(Membership {
+                consumer,
+                ..Membership::default()
+            });
+        } else {
+            subscription.reader = Some(ChunkReader::new(consumer));
+        }
+
+        self.subscriptions.insert(id, subscription);
+        self.wait = Some(Wait::Consumer(Some(request_id), id));
         Ok(())
     }
 
+    /// The consumer group that a subscription with these properties joins, if any. Fails if the
+    /// property `name` is too long, or is missing for a group.
+    fn requested_membership(
+        &mut self,
+        properties: &[(&str, &str)],
+        stream: &Queue,
+    ) -> Result<Option<Member>, Code> {
+        let name = map_value(properties, "name").unwrap_or_default();
+        let joins_group = map_value(properties, "single-active-consumer") == Some("true");
+        if name.len() > NAME_LEN_MAX || (joins_group && name.is_empty()) {
+            return Err(Code::PreconditionFailed);
+        }
+        if !joins_group {
+            return Ok(None);
+        }
+
+        let super_stream = map_value(properties, "super-stream");
+        Ok(Some(Member {
+            group: name.into(),
+            partition: self.partition_index(super_stream, stream),
+        }))
+    }
+
+    /// The options for a subscription's readers: their start, their filter and their chunks' size.
+    fn reader_options(&self, request: &Subscribe<'_>) -> StreamOptions {
+        let filter = request
+            .properties
+            .iter()
+            .filter(|(key, _)| key.starts_with("filter."))
+            .map(|(_, value)| (*value).to_owned());
+        let room_in_frame = if self.frame_max == 0 {
+            CHUNK_BYTES
+        } else {
+            self.frame_max.saturating_sub(DELIVER_HEAD_LEN)
+        };
+        StreamOptions {
+            from: Some(stream_from(request.start)),
+            filter: filter.collect(),
+            match_unfiltered: map_value(&request.properties, "match-unfiltered") == Some("true"),
+            chunk_bytes: room_in_frame.clamp(1, CHUNK_BYTES),
+            member: None,
+        }
+    }
+
     /// The position of a stream among the partitions of a super stream, if it is one of them.
-    fn partition(&mut self, super_stream: Option<&str>, stream: &Queue) -> Option<u32> {
+    fn partition_index(&mut self, super_stream: Option<&str>, stream: &Queue) -> Option<u32> {
         let catalog = self.session.catalog();
         let partitions = super_stream
             .and_then(|name| catalog.partitions(self.session.vhost(), name).ok())
             .unwrap_or_default();
         self.session.add_work(partitions.len());
-        partitions
+
+        let index = partitions
             .iter()
-            .position(|(queue, _)| queue.group == stream.group)
-            .map(|at| at as u32)
+            .position(|(queue, _)| queue.group == stream.group)?;
+        Some(index as u32)
     }
 
-    /// Starts a consumer without credit for the subscription with this id. Without arguments,
-    /// operators do not see it.
-    pub(super) fn consume(
+    /// Asks the session to start a consumer without credit for the subscription with this id, and
+    /// returns the consumer's id. Without `arguments`, the consumer is hidden from operators.
+    pub(super) fn start_consumer(
         &mut self,
         id: u8,
         stream: &Queue,
@@ -210,266 +298,286 @@ impl Connection {
             chunks: Some(Box::new(options)),
             ..Consume::default()
         };
-        self.session.consume(
-            self.channel,
-            &stream.name,
-            &format!("stream.subid-{id}"),
-            consume,
-        )
+        let tag = format!("stream.subid-{id}");
+        self.session
+            .consume(self.channel, &stream.name, &tag, consume)
     }
 
+    /// Goes on when a consumer of the subscription `id` has started, or has failed to with `code`.
+    /// `request_id` is that of the Subscribe, and `None` for the reader of a group's member.
     pub(super) fn on_consumer_started(
         &mut self,
-        asked: Option<Asked>,
+        request_id: Option<RequestId>,
         id: u8,
-        result: Result<(), Refusal>,
+        code: Code,
     ) {
-        let code = result.map_or_else(|refusal| code_of(&refusal), |()| Code::Ok);
-        asked
-            .into_iter()
-            .for_each(|asked| self.respond_with(asked, code));
+        if let Some(request_id) = request_id {
+            self.respond(request_id, code);
+        }
         let Some(subscription) = self.subscriptions.get_mut(&id) else {
             return;
         };
-        let group = subscription.stream.group;
-        match (code, asked) {
-            (Code::Ok, _) => {
-                subscription
-                    .place
-                    .iter_mut()
-                    .for_each(|place| place.is_started = true);
-                self.grant(id);
-                self.follow_turn(id);
+
+        if code == Code::Ok {
+            if let Some(membership) = &mut subscription.membership {
+                membership.is_started = true;
             }
-            (_, Some(_)) => drop(self.end_subscription(id)),
-            (_, None) => self.leave_stream(group),
+            self.grant_credit(id);
+            self.follow_turn(id);
+        } else if request_id.is_some() {
+            self.end_subscription(id);
+        } else {
+            // There is no response that could tell the client of the failure.
+            let group = subscription.stream.group;
+            self.leave_stream(group);
         }
     }
 
-    pub(super) fn unsubscribe(&mut self, asked: Asked, id: u8) -> Result<(), Stop> {
+    pub(super) fn unsubscribe(
+        &mut self,
+        request_id: RequestId,
+        id: u8,
+    ) -> Result<(), NotPerformed> {
         self.end_subscription(id).ok_or(Code::NoSubscription)?;
-        self.respond_with(asked, Code::Ok);
+        self.respond(request_id, Code::Ok);
         Ok(())
     }
 
+    /// Removes a subscription and ends its consumers. Returns its stream, if it has existed.
     fn end_subscription(&mut self, id: u8) -> Option<Arc<Queue>> {
         let subscription = self.subscriptions.remove(&id)?;
-        subscription
-            .consumers()
-            .for_each(|consumer| self.session.detach(self.channel, consumer));
+        for consumer in subscription.consumers() {
+            self.session.detach(self.channel, consumer);
+        }
         Some(subscription.stream)
     }
 
     /// Ends the subscriptions of the stream with this group id. Returns the stream if it had any.
-    pub(super) fn end_subscriptions(&mut self, group: u64) -> Option<Arc<Queue>> {
-        let ended = self
+    pub(super) fn end_subscriptions(&mut self, group: GroupId) -> Option<Arc<Queue>> {
+        let ids: Vec<u8> = self
             .subscriptions
             .iter()
-            .filter(|(_, subscription)| subscription.stream.group == group);
-        Vec::from_iter(ended.map(|(id, _)| *id))
-            .into_iter()
-            .filter_map(|id| self.end_subscription(id))
-            .last()
+            .filter(|(_, subscription)| subscription.stream.group == group)
+            .map(|(id, _)| *id)
+            .collect();
+
+        let mut stream = None;
+        for id in ids {
+            stream = self.end_subscription(id);
+        }
+        stream
     }
 
-    /// The stream or the session has ended a consumer.
+    /// Handles a consumer that the stream or the session has ended. A probe's query fails. For a
+    /// subscription, the connection leaves the stream.
     pub(super) fn on_consumer_ended(&mut self, consumer: u32) {
-        self.end_probe(consumer, Some(Err(Code::NotAvailable)));
-        let found = self
+        self.end_probe(consumer, ProbeOutcome::Failed(Code::NotAvailable));
+
+        let subscription = self
             .subscriptions
             .values()
-            .find(|subscription| subscription.consumers().any(|own| own == consumer));
-        found
-            .map(|subscription| subscription.stream.group)
-            .into_iter()
-            .for_each(|group| self.leave_stream(group));
+            .find(|subscription| subscription.consumers().any(|other| other == consumer));
+        if let Some(subscription) = subscription {
+            let group = subscription.stream.group;
+            self.leave_stream(group);
+        }
     }
 
+    /// Performs Credit: the subscription `id` may get `credit` more chunks. An inactive
+    /// subscription keeps the credit for later, although its client gets a refusal.
     pub(super) fn add_credit(&mut self, id: u8, credit: u16) {
-        let code = self.subscriptions.get_mut(&id).map_or(
-            Code::NoSubscription,
-            |Subscription { listed, .. }| {
-                listed.credits = listed.credits.saturating_add(credit.into());
-                if listed.active {
-                    Code::Ok
-                } else {
-                    Code::PreconditionFailed
-                }
-            },
-        );
-        match code {
-            Code::Ok => self.grant(id),
-            _ => drop(
-                self.send(key::CREDIT | key::RESPONSE)
-                    .u16(code as u16)
-                    .u8(id),
-            ),
+        let Some(Subscription { listed, .. }) = self.subscriptions.get_mut(&id) else {
+            self.refuse_credit(id, Code::NoSubscription);
+            return;
+        };
+
+        listed.credits = listed.credits.saturating_add(credit.into());
+        if listed.active {
+            self.grant_credit(id);
+        } else {
+            self.refuse_credit(id, Code::PreconditionFailed);
         }
     }
 
-    fn grant(&mut self, id: u8) {
-        if let Some(Subscription {
-            reader: Some((reader, chunks)),
-            listed,
-            ..
-        }) = self.subscriptions.get(&id)
+    /// Sends the response to Credit, which only exists for errors.
+    fn refuse_credit(&mut self, id: u8, code: Code) {
+        self.begin_frame(key::CREDIT | key::RESPONSE)
+            .u16(code as u16)
+            .u8(id);
+    }
+
+    /// Passes a subscription's current credit on to its reader, if it has one.
+    fn grant_credit(&mut self, id: u8) {
+        if let Some(subscription) = self.subscriptions.get(&id)
+            && let Some(reader) = subscription.reader
         {
+            let last_chunk = reader.delivered_chunks + u64::from(subscription.listed.credits);
             self.session
-                .grant(*reader, chunks + u64::from(listed.credits), false, false);
+                .grant(reader.consumer, last_chunk, false, false);
         }
     }
 
+    /// Sends a chunk to the client as Deliver. A chunk for the probe ends the probe instead.
     pub(super) fn deliver(&mut self, parcel: Parcel) {
         let Parcel::Delivery(chunk) = parcel else {
             return;
         };
-        let mut all = self.subscriptions.values_mut();
-        let found = all.find(|subscription| {
+        let subscription = self.subscriptions.values_mut().find(|subscription| {
             subscription
                 .reader
-                .is_some_and(|(reader, _)| reader == chunk.consumer)
+                .is_some_and(|reader| reader.consumer == chunk.consumer)
         });
         let Some(Subscription {
-            reader: Some((_, chunks)),
+            reader: Some(reader),
             listed,
             ..
-        }) = found
+        }) = subscription
         else {
-            return self.end_probe(chunk.consumer, Some(Ok(chunk.seq)));
+            self.end_probe(chunk.consumer, ProbeOutcome::Found(chunk.seq));
+            return;
         };
+
         let version = self.deliver_version;
         self.session
             .deliver_chunk(self.channel, &chunk, |out, head, entries| {
-                *chunks += 1;
+                reader.delivered_chunks += 1;
                 listed.credits = listed.credits.saturating_sub(1);
                 listed.consumed += u64::from(head.messages);
                 listed.offset = head.end() - 1;
-                put_deliver(out, (listed.subscription_id, version), head, entries);
+                put_deliver(out, listed.subscription_id, version, head, entries);
             });
     }
 
+    /// Handles a stream's notice that a member's turn has begun or is over. `notice` is an encoded
+    /// [`Turn`]. One that is not newer than the member's last is ignored.
     pub(super) fn on_turn(&mut self, notice: &[u8]) {
         let Ok(turn) = Turn::decode(notice) else {
             return;
         };
-        let mut places = self
+        let member = self
             .subscriptions
             .iter_mut()
-            .filter_map(|(id, subscription)| Some((*id, subscription.place.as_mut()?)));
-        if let Some((id, place)) = places.find(|(_, place)| place.consumer == turn.consumer)
-            && (turn.number, turn.is_over) > (place.turn.number, place.turn.is_over)
-        {
-            place.turn = turn;
+            .find_map(|(id, subscription)| {
+                let membership = subscription.membership.as_mut()?;
+                (membership.consumer == turn.consumer).then_some((*id, membership))
+            });
+        let Some((id, membership)) = member else {
+            return;
+        };
+
+        // Of two notices for the same turn, the one that ends it is the newer.
+        let previous = membership.turn;
+        if (turn.number, turn.is_over) > (previous.number, previous.is_over) {
+            membership.turn = turn;
             self.follow_turn(id);
         }
     }
 
-    /// Takes the next step that brings the client in line with its member's turn.
+    /// Takes the next step that brings the client in line with the turn of the subscription `id`,
+    /// if that is a member of a consumer group.
     fn follow_turn(&mut self, id: u8) {
-        let Some(Subscription {
-            stream,
-            reader,
-            place: Some(place),
-            listed,
-            ..
-        }) = self.subscriptions.get_mut(&id)
-        else {
-            return;
-        };
-        let Turn {
-            number, is_over, ..
-        } = place.turn;
         // A reader that is still starting must not be ended, because the channel waits for it.
-        if !place.is_started
-            || place.update.is_some()
-            || matches!(self.awaits, Some(Awaits::Consumer(_, of)) if of == id)
-        {
+        if matches!(self.wait, Some(Wait::Consumer(_, starting_id)) if starting_id == id) {
             return;
         }
-        let is_active = match (listed.active, is_over) {
-            (true, _) if is_over || place.taken != number => false,
-            (false, false) if place.taken != number => true,
-            (false, true) if place.released != number => {
-                let group = stream.group;
-                let release = Kind::Release(place.turn);
-                place.released = number;
-                return self.call(group, release, Expect::Nothing);
-            }
-            _ => return,
+        let Some(subscription) = self.subscriptions.get_mut(&id) else {
+            return;
         };
-        reader
-            .take()
-            .into_iter()
-            .for_each(|(reader, _)| self.session.detach(self.channel, reader));
-        listed.active = false;
-        place.taken = if is_active { number } else { place.taken };
-        let correlation = self.correlation.wrapping_add(1);
-        place.update = Some(Update {
+        let Some(membership) = &mut subscription.membership else {
+            return;
+        };
+        let Some(step) = membership.next_step(subscription.listed.active) else {
+            return;
+        };
+
+        if step == TurnStep::Release {
+            membership.released_turn = membership.turn.number;
+            let release = Kind::Release(membership.turn);
+            let group = subscription.stream.group;
+            self.call_stream(group, release, Expect::Nothing);
+            return;
+        }
+
+        // The subscription reads nothing until the client has responded to the update.
+        if let Some(reader) = subscription.reader.take() {
+            self.session.detach(self.channel, reader.consumer);
+        }
+        subscription.listed.active = false;
+
+        let is_active = step == TurnStep::Activate;
+        if is_active {
+            membership.activated_turn = membership.turn.number;
+        }
+        let correlation = self.last_correlation.wrapping_add(1);
+        self.last_correlation = correlation;
+        membership.pending_update = Some(PendingUpdate {
             correlation,
             is_active,
-            due_ms: self.session.now_ms() + UPDATE_TIMEOUT_MS,
+            deadline_ms: self.session.now_ms() + UPDATE_TIMEOUT_MS,
         });
-        self.correlation = correlation;
-        self.send(key::CONSUMER_UPDATE)
+        self.begin_frame(key::CONSUMER_UPDATE)
             .u32(correlation)
             .u8(id)
             .u8(is_active.into());
     }
 
-    /// The client has responded to ConsumerUpdate.
-    pub(super) fn on_updated(&mut self, correlation: u32, start: Option<At>) {
-        let found = self
+    /// Handles the client's response to a ConsumerUpdate. A subscription that has become active
+    /// begins to read at `start`, or else where its Subscribe has said.
+    pub(super) fn on_consumer_update_response(&mut self, correlation: u32, start: Option<At>) {
+        let updated = self
             .subscriptions
             .iter_mut()
             .find_map(|(id, subscription)| {
-                let update = subscription
-                    .place
-                    .as_mut()?
-                    .update
-                    .take_if(|update| update.correlation == correlation)?;
-                Some((*id, subscription, update))
+                let update = subscription.pending_update()?;
+                (update.correlation == correlation).then_some((*id, subscription, update))
             });
-        let Some((id, subscription, update)) = found else {
+        let Some((id, subscription, update)) = updated else {
             return;
         };
+        let membership = subscription
+            .membership
+            .as_mut()
+            .expect("only a member gets updates");
+        membership.pending_update = None;
         subscription.listed.active = update.is_active;
-        if !update.is_active
-            || subscription
-                .place
-                .as_ref()
-                .is_some_and(|place| place.turn.is_over)
-        {
-            return self.follow_turn(id);
+
+        if !update.is_active || membership.turn.is_over {
+            self.follow_turn(id);
+            return;
         }
+
         let stream = Arc::clone(&subscription.stream);
         let mut options = subscription.options.clone();
-        options.from = start
-            .map(|at| StreamFrom {
-                at: Some(at),
-                not_before_ms: 0,
-            })
-            .or(options.from);
-        match (
-            self.consume(id, &stream, options, None),
-            self.subscriptions.get_mut(&id),
-        ) {
-            (Ok(reader), Some(subscription)) => {
-                subscription.reader = Some((reader, 0));
-                self.awaits = Some(Awaits::Consumer(None, id));
-            }
-            _ => self.leave_stream(stream.group),
+        if let Some(start) = start {
+            options.from = Some(stream_from(start));
+        }
+        let started = self.start_consumer(id, &stream, options, None);
+        if let Ok(consumer) = started
+            && let Some(subscription) = self.subscriptions.get_mut(&id)
+        {
+            subscription.reader = Some(ChunkReader::new(consumer));
+            self.wait = Some(Wait::Consumer(None, id));
+        } else {
+            self.leave_stream(stream.group);
         }
     }
 
-    /// Disconnects a client that keeps its group waiting.
-    pub(super) fn check_updates(&mut self) {
-        let now_ms = self.session.now_ms();
-        if self
+    /// The earliest time by which the client must have responded to a ConsumerUpdate.
+    pub(super) fn next_update_deadline_ms(&self) -> Option<u64> {
+        let updates = self
             .subscriptions
             .values()
-            .filter_map(Subscription::update_due_ms)
-            .any(|due_ms| due_ms <= now_ms)
-        {
+            .filter_map(Subscription::pending_update);
+        updates.map(|update| update.deadline_ms).min()
+    }
+
+    /// Disconnects a client that has not responded to a ConsumerUpdate in time, because it keeps
+    /// its whole consumer group waiting.
+    pub(super) fn check_update_deadlines(&mut self) {
+        let Some(deadline_ms) = self.next_update_deadline_ms() else {
+            return;
+        };
+        if deadline_ms <= self.session.now_ms() {
             let text = format!(
                 "the client has not responded to ConsumerUpdate within {} s",
                 UPDATE_TIMEOUT_MS / 1_000
@@ -479,13 +587,20 @@ impl Connection {
     }
 }
 
-/// Puts a Deliver frame for the subscription with this id into the output.
-fn put_deliver(out: &mut Output, (id, version): (u8, u16), head: ChunkHead, entries: Bytes) {
+/// Puts a Deliver frame of this version into the output.
+fn put_deliver(
+    out: &mut Output,
+    subscription_id: u8,
+    version: u16,
+    head: ChunkHead,
+    entries: Bytes,
+) {
     const MAGIC_AND_TYPE: u16 = 0x5000;
     const EPOCH: u64 = 1;
+
     let mut frame = Writer::new(out.buffer(), key::DELIVER, version);
-    frame.following = entries.len();
-    frame.u8(id);
+    frame.trailing_len = entries.len();
+    frame.u8(subscription_id);
     if version > 1 {
         frame.u64(head.last);
     }
@@ -495,12 +610,13 @@ fn put_deliver(out: &mut Output, (id, version): (u8, u16), head: ChunkHead, entr
         .u32(head.messages)
         .u64(head.time_ms)
         .u64(EPOCH)
-        .u64(head.first);
-    // The last eight bytes say that there is neither a trailer nor a Bloom filter.
-    frame
+        .u64(head.first)
         .u32(crc32fast::hash(&entries))
-        .u32(entries.len() as u32)
-        .u64(0);
+        .u32(entries.len() as u32);
+    // These eight bytes say that there is neither a trailer nor a Bloom filter.
+    frame.u64(0);
+
+    // Dropping the writer fills in the frame's size.
     drop(frame);
     out.share(entries);
 }

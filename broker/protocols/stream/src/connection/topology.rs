@@ -8,33 +8,93 @@ use warren_proto::queue::Delete;
 use warren_session::session::topology::{NewQueue, without_line_breaks};
 use warren_session::session::{Need, Reason, Refusal, Request};
 
-use super::{Awaits, Connection, Stop, code_of};
-use crate::arguments::arguments;
-use crate::codec::{Asked, Code, get, key};
-use crate::settings::LISTENERS;
+use super::{Connection, NotPerformed, Wait, refusal_code};
+use crate::arguments::stream_arguments;
+use crate::codec::{Code, RequestId, key, map_value};
+use crate::settings::{HostAndPort, PLAIN_LISTENER, TLS_LISTENER};
 
-/// The leader of a stream that has none.
+/// The broker reference that the response to Metadata gives as the leader of a stream without one.
 const NO_BROKER: u16 = u16::MAX;
 
-type Address = (String, u16);
+/// What the response to Metadata says about one stream. Brokers are referred to by their positions
+/// in the response's list of brokers.
+struct StreamLocation<'a> {
+    name: &'a str,
+    code: Code,
+    leader: u16,
+    /// The brokers with the other replicas.
+    replicas: Vec<u16>,
+}
+
+impl<'a> StreamLocation<'a> {
+    /// The location of a stream that the client is not told about, for the reason in `code`.
+    fn refused(name: &'a str, code: Code) -> Self {
+        Self {
+            name,
+            code,
+            leader: NO_BROKER,
+            replicas: Vec::new(),
+        }
+    }
+
+    /// The location of a stream that is served at `addresses`, of which the first is the leader's.
+    /// Adds the addresses to `brokers` unless they are there already.
+    fn at<'b>(
+        name: &'a str,
+        addresses: Vec<&'b HostAndPort>,
+        brokers: &mut Vec<&'b HostAndPort>,
+    ) -> Self {
+        let mut references = Vec::new();
+        for address in addresses {
+            references.push(broker_reference(brokers, address));
+        }
+
+        let leader = if references.is_empty() {
+            NO_BROKER
+        } else {
+            references.remove(0)
+        };
+        references.sort_unstable();
+        references.dedup();
+        Self {
+            name,
+            code: Code::Ok,
+            leader,
+            replicas: references,
+        }
+    }
+}
+
+/// The position of `address` in `brokers`, to which it is added if it is new.
+fn broker_reference<'a>(brokers: &mut Vec<&'a HostAndPort>, address: &'a HostAndPort) -> u16 {
+    if let Some(position) = brokers.iter().position(|broker| *broker == address) {
+        return position as u16;
+    }
+    brokers.push(address);
+    (brokers.len() - 1) as u16
+}
 
 impl Connection {
-    pub(super) fn create(
+    /// Performs Create. If the stream exists with the same settings, the response is
+    /// [`Code::StreamExists`].
+    pub(super) fn create_stream(
         &mut self,
-        asked: Asked,
+        request_id: RequestId,
         name: &str,
         settings: &[(&str, &str)],
-    ) -> Result<(), Stop> {
+    ) -> Result<(), NotPerformed> {
         let name = without_line_breaks(name);
-        let arguments = self.arguments(settings)?;
+        let arguments = self.parse_settings(settings)?;
         if name.is_empty() {
             return Err(Code::PreconditionFailed.into());
         }
+
         let exists = self
             .session
             .catalog()
             .queue(self.session.vhost(), &name)
             .is_some();
+        let success = if exists { Code::StreamExists } else { Code::Ok };
         let new = NewQueue {
             name: &name,
             durable: true,
@@ -42,204 +102,256 @@ impl Connection {
             auto_delete: false,
             arguments: &arguments,
         };
-        self.change(
-            asked,
-            Request::DeclareQueue {
-                new,
-                is_counted: false,
-            },
-            if exists { Code::StreamExists } else { Code::Ok },
-        );
+        let declare = Request::DeclareQueue {
+            new,
+            is_counted: false,
+        };
+        self.request_change(request_id, declare, success);
         Ok(())
     }
 
-    fn arguments(&self, settings: &[(&str, &str)]) -> Result<Table, Code> {
-        arguments(|key| get(settings, key.trim_start_matches("x-"))).map_err(|reason| {
-            tracing::info!(peer = %self.session.endpoints().peer, ?reason, "a request about a stream is refused");
-            Code::PreconditionFailed
-        })
+    /// Converts the settings that a client gives for a new stream to queue arguments.
+    fn parse_settings(&self, settings: &[(&str, &str)]) -> Result<Table, Code> {
+        match stream_arguments(|key| map_value(settings, key.trim_start_matches("x-"))) {
+            Ok(arguments) => Ok(arguments),
+            Err(error) => {
+                self.log_refusal(&error.to_string());
+                Err(Code::PreconditionFailed)
+            }
+        }
     }
 
-    pub(super) fn delete(&mut self, asked: Asked, name: &str) -> Result<(), Stop> {
-        self.stream(Access::Configure, name)?;
-        self.change(
-            asked,
+    pub(super) fn delete_stream(
+        &mut self,
+        request_id: RequestId,
+        name: &str,
+    ) -> Result<(), NotPerformed> {
+        self.find_stream(Access::Configure, name)?;
+        self.request_change(
+            request_id,
             Request::DeleteQueue(name, Delete::default()),
             Code::Ok,
         );
         Ok(())
     }
 
+    /// Performs CreateSuperStream. Each of the `partitions` is a new stream, which is bound with
+    /// the key at the same position in `keys`.
     pub(super) fn create_super_stream(
         &mut self,
-        asked: Asked,
+        request_id: RequestId,
         name: &str,
-        (partitions, keys): (&[&str], &[&str]),
+        partitions: &[&str],
+        keys: &[&str],
         settings: &[(&str, &str)],
-    ) -> Result<(), Stop> {
-        if partitions.len() != keys.len()
-            || !(1..=self.settings.partitions_max).contains(&partitions.len())
-        {
+    ) -> Result<(), NotPerformed> {
+        let is_count_allowed = (1..=self.settings.partitions_max).contains(&partitions.len());
+        if !is_count_allowed || partitions.len() != keys.len() {
             return Err(Code::PreconditionFailed.into());
         }
+
         let partitions = partitions
             .iter()
             .zip(keys)
             .map(|(name, key)| ((*name).to_owned(), (*key).to_owned()))
             .collect();
-        let new = SuperStream {
+        let super_stream = SuperStream {
             name: name.to_owned(),
             partitions,
-            arguments: self.arguments(settings)?,
+            arguments: self.parse_settings(settings)?,
         };
-        self.change(asked, Request::DeclareSuperStream(new), Code::Ok);
+        self.request_change(
+            request_id,
+            Request::DeclareSuperStream(super_stream),
+            Code::Ok,
+        );
         Ok(())
     }
 
-    pub(super) fn delete_super_stream(&mut self, asked: Asked, name: &str) {
-        self.change(asked, Request::DeleteSuperStream(name), Code::Ok);
+    pub(super) fn delete_super_stream(&mut self, request_id: RequestId, name: &str) {
+        self.request_change(request_id, Request::DeleteSuperStream(name), Code::Ok);
     }
 
-    fn change(&mut self, asked: Asked, request: Request<'_>, success: Code) {
+    /// Asks the session for a change of the metadata. Once it is made, the client gets `success`.
+    fn request_change(&mut self, request_id: RequestId, request: Request<'_>, success: Code) {
         self.session.request(self.channel, request);
-        self.awaits = Some(Awaits::Change(asked, success));
+        self.wait = Some(Wait::Change(request_id, success));
     }
 
-    /// A response has only a code, so the log gets the reason of a refusal.
-    pub(super) fn on_changed(&mut self, asked: Asked, result: Result<Code, Refusal>) {
-        let code = result.unwrap_or_else(|refusal| {
-            tracing::info!(peer = %self.session.endpoints().peer, reason = ?refusal.text, "a request about a stream is refused");
-            let exists = asked.key == key::CREATE_SUPER_STREAM && refusal.reason == Reason::Conflict;
-            if exists { Code::StreamExists } else { code_of(&refusal) }
-        });
-        self.respond_with(asked, code);
+    /// Responds to a request for a change of the metadata when its outcome is known.
+    pub(super) fn on_changed(&mut self, request_id: RequestId, result: Result<Code, Refusal>) {
+        let code = match result {
+            Ok(code) => code,
+            Err(refusal) => {
+                self.log_refusal(&refusal.text);
+                if request_id.key == key::CREATE_SUPER_STREAM && refusal.reason == Reason::Conflict
+                {
+                    Code::StreamExists
+                } else {
+                    refusal_code(&refusal)
+                }
+            }
+        };
+        self.respond(request_id, code);
     }
 
-    /// Refuses unless the user has one of these kinds of access.
-    fn check_any<'a>(
+    /// Logs why a request is refused, because its response has room for nothing but a code.
+    fn log_refusal(&self, reason: &str) {
+        let peer = self.session.endpoints().peer;
+        tracing::info!(%peer, ?reason, "a request about a stream is refused");
+    }
+
+    /// Checks that the user has at least one of these kinds of access to a resource. `need` builds
+    /// the permission for one kind.
+    fn check_any_access<'a>(
         &mut self,
         accesses: &[Access],
         need: impl Fn(Access) -> Need<'a>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), NotPerformed> {
         self.session.add_work(accesses.len());
-        let mut results = accesses
-            .iter()
-            .map(|access| self.session.check(need(*access)).map_err(Stop::from));
-        results
-            .find(|result| !matches!(result, Err(Stop::Refused(_))))
-            .unwrap_or(Err(Stop::Refused(Code::AccessRefused)))
+        for access in accesses {
+            match self
+                .session
+                .check(need(*access))
+                .map_err(NotPerformed::from)
+            {
+                Ok(()) => return Ok(()),
+                Err(NotPerformed::Postponed) => return Err(NotPerformed::Postponed),
+                Err(NotPerformed::Refused(_)) => {}
+            }
+        }
+        Err(Code::AccessRefused.into())
     }
 
-    /// Partitions, and Route if there is a key.
-    pub(super) fn partitions(
+    /// Performs Partitions, which lists the streams of a super stream. With a `routing_key` it
+    /// performs Route, which lists only those that are bound with that key.
+    pub(super) fn list_partitions(
         &mut self,
-        asked: Asked,
-        name: &str,
-        key: Option<&str>,
-    ) -> Result<(), Stop> {
-        let accesses: &[Access] = if key.is_some() {
+        request_id: RequestId,
+        super_stream: &str,
+        routing_key: Option<&str>,
+    ) -> Result<(), NotPerformed> {
+        let accesses: &[Access] = if routing_key.is_some() {
             &[Access::Write]
         } else {
             &[Access::Read, Access::Write]
         };
-        self.check_any(accesses, |access| Need::Exchange(access, name))?;
+        self.check_any_access(accesses, |access| Need::Exchange(access, super_stream))?;
+
         let catalog = self.session.catalog();
-        let mut partitions = catalog.partitions(self.session.vhost(), name)?;
+        let mut partitions = catalog.partitions(self.session.vhost(), super_stream)?;
         self.session.add_work(partitions.len());
-        partitions.retain(|(_, binding)| key.is_none_or(|key| binding.routing_key == *key));
-        // A backend is asked for all of them in one wait.
-        let checks = partitions
-            .iter()
-            .map(|(queue, _)| self.check_any(accesses, |access| Need::Queue(access, &queue.name)));
-        checks.fold(Ok(()), Result::and)?;
-        self.respond(asked, Code::Ok)
+        if let Some(routing_key) = routing_key {
+            partitions.retain(|(_, binding)| binding.routing_key == *routing_key);
+        }
+
+        // The checks go on after a failure, so that an authorization backend gets all its
+        // questions in one wait.
+        let mut verdict = Ok(());
+        for (queue, _) in &partitions {
+            let permission =
+                self.check_any_access(accesses, |access| Need::Queue(access, &queue.name));
+            verdict = verdict.and(permission);
+        }
+        verdict?;
+
+        self.begin_response(request_id, Code::Ok)
             .list(partitions, |frame, (queue, _)| frame.str(&queue.name));
         Ok(())
     }
 
-    pub(super) fn metadata(&mut self, asked: Asked, names: &[&str]) -> Result<(), Stop> {
-        let checks = names.iter().map(|name| {
-            self.check_any(&[Access::Read, Access::Write], |access| {
-                Need::Queue(access, name)
-            })
-        });
-        let checks = Vec::from_iter(checks);
-        if checks.contains(&Err(Stop::Later)) {
-            return Err(Stop::Later);
+    /// Performs Metadata: tells the client at which nodes it reaches the streams with these names.
+    pub(super) fn locate_streams(
+        &mut self,
+        request_id: RequestId,
+        names: &[&str],
+    ) -> Result<(), NotPerformed> {
+        let mut permissions = Vec::new();
+        for name in names {
+            let accesses = [Access::Read, Access::Write];
+            permissions.push(self.check_any_access(&accesses, |access| Need::Queue(access, name)));
         }
+        if permissions.contains(&Err(NotPerformed::Postponed)) {
+            return Err(NotPerformed::Postponed);
+        }
+
         let catalog = self.session.catalog();
-        let is_encrypted = usize::from(self.session.greeting().is_encrypted);
+        let is_encrypted = self.session.greeting().is_encrypted;
+        let listener = if is_encrypted {
+            TLS_LISTENER
+        } else {
+            PLAIN_LISTENER
+        };
         let settings = Arc::clone(&self.settings);
+        let local_address = settings.advertised(is_encrypted);
+        let client_ip = self.session.endpoints().peer.ip();
+        let is_client_local = client_ip.to_canonical().is_loopback();
+
         let mut brokers = Vec::new();
-        let own = &settings.advertised[is_encrypted];
-        let is_local = self
-            .session
-            .endpoints()
-            .peer
-            .ip()
-            .to_canonical()
-            .is_loopback();
-        let streams = Vec::from_iter(names.iter().zip(checks).map(|(name, check)| {
-            let stream = catalog
-                .queue(self.session.vhost(), name)
-                .filter(|queue| queue.kind == Kind::Stream);
-            let (Some(stream), Ok(())) = (stream, check) else {
-                return (
-                    name,
-                    if check.is_ok() {
-                        Code::NoStream
-                    } else {
-                        Code::AccessRefused
-                    },
-                    NO_BROKER,
-                    Vec::new(),
-                );
+        let mut locations = Vec::new();
+        for (name, permission) in names.iter().zip(permissions) {
+            if permission.is_err() {
+                locations.push(StreamLocation::refused(name, Code::AccessRefused));
+                continue;
+            }
+            let queue = catalog.queue(self.session.vhost(), name);
+            let Some(stream) = queue.filter(|queue| queue.kind == Kind::Stream) else {
+                locations.push(StreamLocation::refused(name, Code::NoStream));
+                continue;
             };
-            let mut addresses = addresses(&catalog, stream, LISTENERS[is_encrypted]);
+
+            let mut addresses = replica_addresses(&catalog, stream, listener);
             // This node serves the stream as well as any other. A client on its machine gains
             // nothing by going elsewhere, and the Java client, if it is given only `localhost`,
             // waits until that is named as the leader.
-            if addresses.is_empty() || is_local {
-                addresses.retain(|address| *address != own);
-                addresses.insert(0, own);
+            if addresses.is_empty() || is_client_local {
+                addresses.retain(|address| *address != local_address);
+                addresses.insert(0, local_address);
             }
-            let mut references = addresses.into_iter().map(|address| {
-                let known = brokers.iter().position(|known| *known == address);
-                brokers.extend(known.is_none().then_some(address));
-                known.unwrap_or(brokers.len() - 1) as u16
-            });
-            let leader = references.next().unwrap_or(NO_BROKER);
-            let mut replicas = Vec::from_iter(references);
-            replicas.sort_unstable();
-            replicas.dedup();
-            (name, Code::Ok, leader, replicas)
-        }));
-        self.send(asked.key | key::RESPONSE)
-            .u32(asked.correlation)
-            .list(brokers.into_iter().zip(0..), |frame, ((host, port), at)| {
-                frame.u16(at).str(host).u32((*port).into())
-            })
-            .list(streams, |frame, (name, code, leader, replicas)| {
-                frame
-                    .str(name)
-                    .u16(code as u16)
-                    .u16(leader)
-                    .list(replicas, |frame, at| frame.u16(at))
-            });
+            locations.push(StreamLocation::at(name, addresses, &mut brokers));
+        }
+
+        self.respond_with_locations(request_id, &brokers, locations);
         Ok(())
+    }
+
+    /// Sends the response to Metadata, which has a code for each stream and none of its own.
+    fn respond_with_locations(
+        &mut self,
+        request_id: RequestId,
+        brokers: &[&HostAndPort],
+        locations: Vec<StreamLocation<'_>>,
+    ) {
+        let mut response = self.begin_frame(request_id.key | key::RESPONSE);
+        response.u32(request_id.correlation);
+        response.list(
+            brokers.iter().zip(0..),
+            |frame, ((host, port), reference)| frame.u16(reference).str(host).u32((*port).into()),
+        );
+        response.list(locations, |frame, location| {
+            frame
+                .str(location.name)
+                .u16(location.code as u16)
+                .u16(location.leader)
+                .list(location.replicas, |frame, reference| frame.u16(reference))
+        });
     }
 }
 
-/// What a stream's replicas advertise for this listener, without those that are down or drained.
-/// The first is the one that leads whenever it can. A client loses nothing if it does not.
-fn addresses<'a>(catalog: &'a Catalog, stream: &Queue, listener: &str) -> Vec<&'a Address> {
+/// The addresses that the nodes with a stream's replicas advertise for this listener, without nodes
+/// that are down or drained. The preferred leader comes first. A client loses nothing if another
+/// replica leads at the moment.
+fn replica_addresses<'a>(
+    catalog: &'a Catalog,
+    stream: &Queue,
+    listener: &str,
+) -> Vec<&'a HostAndPort> {
     let mut replicas = stream.replicas().to_vec();
     replicas.sort_by_key(|node| *node != stream.preferred_leader());
-    let serving = replicas
+    replicas
         .into_iter()
         .filter_map(|node| catalog.node(node))
-        .filter(|node| node.live && !node.draining);
-    serving
+        .filter(|node| node.live && !node.draining)
         .filter_map(|node| node.advertised.get(listener))
         .collect()
 }

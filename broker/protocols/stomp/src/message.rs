@@ -52,10 +52,10 @@ pub(crate) fn properties(frame: &Frame) -> Result<Properties, Fault> {
             "user-id" => properties.user_id = short_value()?,
             "app-id" => properties.app_id = short_value()?,
             "priority" => {
-                properties.priority = parse_header(name, Some(value), "a number from 0 to 255")?
+                properties.priority = parse_header(name, Some(value), "a number from 0 to 255")?;
             }
             "timestamp" => {
-                properties.timestamp = parse_header(name, Some(value), "a whole number")?
+                properties.timestamp = parse_header(name, Some(value), "a whole number")?;
             }
             // A MESSAGE shows a transient message in this way, and clients forward its headers.
             "persistent" if value == "1" => properties.delivery_mode = Some(TRANSIENT),

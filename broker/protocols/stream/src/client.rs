@@ -4,28 +4,36 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use warren_model::message::bundle::Entry;
 pub use warren_proto::queue::stream_from::At;
 
-use crate::codec::{Code, Flaw, Reader, Writer, key};
+use crate::codec::{
+    Code, ENTRY_SIZE_FIELD_LEN, Flaw, Reader, SIZE_FIELD_LEN, Writer, key, offset_type,
+};
 
 /// The correlation id of all requests: a client tells the responses apart by their keys.
 const CORRELATION: u32 = 1;
 /// The descriptor of AMQP 1.0's data section, and the constructor of a binary with a length of 32
 /// bits.
-const DATA: [u8; 4] = [0, 0x53, 0x75, 0xb0];
+const DATA_SECTION_PREFIX: [u8; 4] = [0, 0x53, 0x75, 0xb0];
+/// The bit in an entry's first byte that marks a sub-entry, which holds several messages.
+const SUB_ENTRY_FLAG: u8 = 0x80;
+/// The length of what precedes a sub-entry's messages: its type, their number and two lengths.
+const SUB_ENTRY_HEAD_LEN: usize = 11;
 
 /// A frame from the broker.
 #[derive(Debug, PartialEq)]
 pub enum Incoming {
-    /// The request's key, the code, and the fields after that. Metadata has no code, and gets that
-    /// for success.
+    /// A response: the request's key, the code, and the fields after the code. The response to
+    /// Metadata has no code on the wire, and is given [`Code::Ok`].
     Response(u16, u16, Bytes),
     Tune,
     Heartbeat,
+    /// The broker closes the connection, with this code and this reason.
     Close(u16, String),
-    /// A publisher, and publishing ids with their codes.
+    /// PublishConfirm or PublishError: the publisher's id, and publishing ids with their codes.
     Outcomes(u8, Vec<(u64, u16)>),
     Chunk(Chunk),
-    /// The subscription and the code.
+    /// The broker has refused a Credit: the subscription's id and the code.
     CreditRefused(u8, u16),
+    /// The broker has ended the client's publishers and subscriptions of this stream.
     MetadataUpdate(String),
     ConsumerUpdate {
         correlation: u32,
@@ -34,7 +42,7 @@ pub enum Incoming {
     },
 }
 
-/// What Deliver has.
+/// The content of a Deliver frame: consecutive messages of a stream, from the offset `first` on.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Chunk {
     pub subscription: u8,
@@ -47,70 +55,82 @@ pub struct Chunk {
 impl Incoming {
     /// Takes the next frame from `input`, if that is complete.
     pub fn take(input: &mut BytesMut) -> Result<Option<Self>, Flaw> {
-        let Some(len) = Reader(input)
-            .u32()
-            .ok()
-            .map(|len| len as usize)
-            .filter(|len| 4 + len <= input.len())
-        else {
+        let Ok(len) = Reader(input).u32() else {
             return Ok(None);
         };
-        let frame = input.split_to(4 + len).freeze();
-        let fields = &mut Reader(&frame[4..]);
+        let end = SIZE_FIELD_LEN + len as usize;
+        if input.len() < end {
+            return Ok(None);
+        }
+
+        let frame = input.split_to(end).freeze();
+        Self::decode(&frame).map(Some)
+    }
+
+    /// Decodes a complete frame, including its size field.
+    fn decode(frame: &Bytes) -> Result<Self, Flaw> {
+        const CREDIT_RESPONSE: u16 = key::CREDIT | key::RESPONSE;
+
+        let fields = &mut Reader(&frame[SIZE_FIELD_LEN..]);
         let key = fields.u16()?;
         let version = fields.u16()?;
-        Ok(Some(match key {
+        Ok(match key {
             key::TUNE => Self::Tune,
             key::HEARTBEAT => Self::Heartbeat,
-            key::CLOSE => Self::Close(
-                fields.u32().and_then(|_| fields.u16())?,
-                fields.str()?.to_owned(),
-            ),
-            key::PUBLISH_CONFIRM | key::PUBLISH_ERROR => {
-                let publisher = fields.u8()?;
-                let count = fields.u32()?;
-                let outcome = |_| {
-                    Ok((
-                        fields.u64()?,
-                        if key == key::PUBLISH_ERROR {
-                            fields.u16()?
-                        } else {
-                            Code::Ok as u16
-                        },
-                    ))
-                };
-                Self::Outcomes(
-                    publisher,
-                    (0..count).map(outcome).collect::<Result<_, _>>()?,
-                )
+            key::CLOSE => {
+                let _correlation = fields.u32()?;
+                let code = fields.u16()?;
+                Self::Close(code, fields.str()?.to_owned())
             }
-            key::DELIVER => Self::Chunk(Chunk::read(version, fields, &frame)?),
+            key::PUBLISH_CONFIRM | key::PUBLISH_ERROR => Self::read_outcomes(key, fields)?,
+            key::DELIVER => Self::Chunk(Chunk::read(version, fields, frame)?),
             key::METADATA_UPDATE => {
-                Self::MetadataUpdate(fields.u16().and_then(|_| fields.str())?.to_owned())
+                let _code = fields.u16()?;
+                Self::MetadataUpdate(fields.str()?.to_owned())
             }
             key::CONSUMER_UPDATE => Self::ConsumerUpdate {
                 correlation: fields.u32()?,
                 subscription: fields.u8()?,
                 is_active: fields.u8()? > 0,
             },
-            _ if key == key::CREDIT | key::RESPONSE => fields
-                .u16()
-                .and_then(|code| Ok(Self::CreditRefused(fields.u8()?, code)))?,
+            CREDIT_RESPONSE => {
+                let code = fields.u16()?;
+                Self::CreditRefused(fields.u8()?, code)
+            }
             _ => {
-                let key = key & !key::RESPONSE;
+                let request_key = key & !key::RESPONSE;
                 let _correlation = fields.u32()?;
-                let code = if key == key::METADATA {
+                let code = if request_key == key::METADATA {
                     Code::Ok as u16
                 } else {
                     fields.u16()?
                 };
-                Self::Response(key, code, frame.slice_ref(fields.0))
+                Self::Response(request_key, code, frame.slice_ref(fields.0))
             }
-        }))
+        })
+    }
+
+    /// Reads the fields of PublishConfirm or PublishError, as `key` says.
+    fn read_outcomes(key: u16, fields: &mut Reader<'_>) -> Result<Self, Flaw> {
+        let publisher = fields.u8()?;
+        let count = fields.u32()?;
+
+        let mut outcomes = Vec::new();
+        for _ in 0..count {
+            let publishing_id = fields.u64()?;
+            let code = if key == key::PUBLISH_ERROR {
+                fields.u16()?
+            } else {
+                Code::Ok as u16
+            };
+            outcomes.push((publishing_id, code));
+        }
+        Ok(Self::Outcomes(publisher, outcomes))
     }
 }
 
 impl Chunk {
+    /// Reads the `fields` of a Deliver, which are part of `frame`, and verifies the checksum.
     fn read(version: u16, fields: &mut Reader<'_>, frame: &Bytes) -> Result<Self, Flaw> {
         let subscription = fields.u8()?;
         if version > 1 {
@@ -141,13 +161,19 @@ impl Chunk {
     /// sub-entry must not be compressed.
     #[inline]
     pub fn next(&mut self, take: impl FnOnce(u64, &[u8])) -> bool {
-        if self.entries.first().is_some_and(|first| *first >= 0x80) {
-            self.entries.advance(11.min(self.entries.len()));
+        // Without compression, ordinary entries follow the head of a sub-entry.
+        let is_sub_entry = self
+            .entries
+            .first()
+            .is_some_and(|byte| byte & SUB_ENTRY_FLAG != 0);
+        if is_sub_entry {
+            self.entries
+                .advance(SUB_ENTRY_HEAD_LEN.min(self.entries.len()));
         }
         let Some(entry) = Entry::take(&mut &self.entries[..]) else {
             return false;
         };
-        take(self.first, &entry.encoded[4..]);
+        take(self.first, &entry.encoded[ENTRY_SIZE_FIELD_LEN..]);
         let len = entry.encoded.len();
         self.entries.advance(len);
         self.first += 1;
@@ -204,23 +230,22 @@ pub fn store_offset(out: &mut BytesMut, name: &str, stream: &str, offset: u64) {
         .u64(offset);
 }
 
-/// Responds to ConsumerUpdate.
+/// Appends the response to a ConsumerUpdate, which says where the subscription is to start.
 pub fn updated(out: &mut BytesMut, correlation: u32, start: At) {
-    put_start(
-        Writer::new(out, key::CONSUMER_UPDATE | key::RESPONSE, 1)
-            .u32(correlation)
-            .u16(Code::Ok as u16),
-        start,
-    );
+    let mut frame = Writer::new(out, key::CONSUMER_UPDATE | key::RESPONSE, 1);
+    frame.u32(correlation).u16(Code::Ok as u16);
+    put_start(&mut frame, start);
 }
 
+/// Appends an offset specification to a frame. The protocol has none for an age, so that becomes
+/// `next`.
 pub fn put_start<'a, 'b>(frame: &'a mut Writer<'b>, start: At) -> &'a mut Writer<'b> {
     match start {
-        At::First(_) => frame.u16(1),
-        At::Last(_) => frame.u16(2),
-        At::Next(_) | At::AgeMs(_) => frame.u16(3),
-        At::Offset(offset) => frame.u16(4).u64(offset),
-        At::TimeMs(time_ms) => frame.u16(5).u64(time_ms),
+        At::First(_) => frame.u16(offset_type::FIRST),
+        At::Last(_) => frame.u16(offset_type::LAST),
+        At::Next(_) | At::AgeMs(_) => frame.u16(offset_type::NEXT),
+        At::Offset(offset) => frame.u16(offset_type::OFFSET).u64(offset),
+        At::TimeMs(time_ms) => frame.u16(offset_type::TIMESTAMP).u64(time_ms),
     }
 }
 
@@ -242,7 +267,7 @@ pub fn entry(body: &[u8]) -> Vec<u8> {
     let len = body.len() as u32;
     [
         &(len + 8).to_be_bytes()[..],
-        &DATA,
+        &DATA_SECTION_PREFIX,
         &len.to_be_bytes(),
         body,
     ]
@@ -252,7 +277,7 @@ pub fn entry(body: &[u8]) -> Vec<u8> {
 /// The body of a message from [`entry`]; `None` for any other.
 #[inline]
 pub fn body(message: &[u8]) -> Option<&[u8]> {
-    message.strip_prefix(&DATA)?.get(4..)
+    message.strip_prefix(&DATA_SECTION_PREFIX)?.get(4..)
 }
 
 /// A sub-entry with these entries, without compression.
@@ -260,5 +285,12 @@ pub fn sub_entry(entries: &[Vec<u8>]) -> Vec<u8> {
     let data = entries.concat();
     let count = entries.len() as u16;
     let len = (data.len() as u32).to_be_bytes();
-    [&[0x80][..], &count.to_be_bytes(), &len, &len, &data].concat()
+    [
+        &[SUB_ENTRY_FLAG][..],
+        &count.to_be_bytes(),
+        &len,
+        &len,
+        &data,
+    ]
+    .concat()
 }

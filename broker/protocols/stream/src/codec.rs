@@ -558,7 +558,7 @@ pub struct Writer<'a> {
     /// Where the frame begins in `out`.
     start: usize,
     /// How many more bytes of the frame the caller appends after dropping the writer.
-    pub trailing_len: usize,
+    pub following: usize,
 }
 
 impl<'a> Writer<'a> {
@@ -567,7 +567,7 @@ impl<'a> Writer<'a> {
         let mut frame = Self {
             start: out.len(),
             out,
-            trailing_len: 0,
+            following: 0,
         };
         frame.u32(0).u16(key).u16(version);
         frame
@@ -626,7 +626,7 @@ impl<'a> Writer<'a> {
 
 impl Drop for Writer<'_> {
     fn drop(&mut self) {
-        let len = self.out.len() - self.start - SIZE_FIELD_LEN + self.trailing_len;
+        let len = self.out.len() - self.start - SIZE_FIELD_LEN + self.following;
         (&mut self.out[self.start..]).put_u32(len as u32);
     }
 }

@@ -5,20 +5,21 @@ use clap::value_parser;
 use warren_admin_api::listed::{self, names};
 use warren_ctl::command::{Command, command};
 
-/// Beside [`listed::CONNECTIONS`].
+/// The columns that stream connections have in addition to [`listed::CONNECTIONS`].
 const CONNECTIONS: &str = "conn_name connection_state heartbeat subscriptions";
 const PUBLISHERS: &str = "connection_pid publisher_id stream reference messages_published messages_confirmed messages_errored node";
 const CONSUMERS: &str = "connection_pid subscription_id stream messages_consumed offset offset_lag credits active activity_status properties node";
 const GROUPS: &str = "stream reference partition_index consumers";
 const MEMBERS: &str = "subscription_id connection_name state";
 
+/// The commands that the stream protocol adds to the command line.
 pub(super) fn commands() -> Vec<Command> {
-    let of_name = |command: Command, what| {
+    let with_stream_and_reference = |command: Command, reference_help| {
         command
             .arg("--stream=STREAM", "The stream")
-            .arg("--reference=REFERENCE", what)
+            .arg("--reference=REFERENCE", reference_help)
     };
-    let connections = || {
+    let connection_columns = || {
         [CONNECTIONS, listed::CONNECTIONS]
             .into_iter()
             .flat_map(names)
@@ -29,7 +30,7 @@ pub(super) fn commands() -> Vec<Command> {
             "list_stream_connections",
             "Stream connections of all nodes [default columns: conn_name]",
         )
-        .columns("conn_name", connections)
+        .columns("conn_name", connection_columns)
         .global()
         .banner("Listing stream connections ..."),
         command(
@@ -50,13 +51,13 @@ pub(super) fn commands() -> Vec<Command> {
         )
         .columns(GROUPS, || names(GROUPS))
         .banner("Listing stream consumer groups ..."),
-        of_name(
+        with_stream_and_reference(
             command("list_stream_group_consumers", "The members of such a group"),
             "The group's name",
         )
         .columns(MEMBERS, || names(MEMBERS))
         .banner("Listing group consumers ..."),
-        of_name(
+        with_stream_and_reference(
             command(
                 "activate_stream_consumer",
                 "Tells a group's active member of its turn again",
@@ -73,7 +74,7 @@ pub(super) fn commands() -> Vec<Command> {
         .arg("--writer", "Only the sequences")
         .rows("type name tracking_value")
         .banner("Listing tracking information for stream {stream} ..."),
-        of_name(
+        with_stream_and_reference(
             command("reset_offset", "Sets a stored offset to 0"),
             "The offset's name",
         )

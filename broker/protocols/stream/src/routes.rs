@@ -22,19 +22,20 @@ pub(crate) const ROUTES: &[Route] = routes! {
     heavy GET "/stream/connections/{vhost}" Vhost self::list_connections "The same in a virtual host";
     heavy GET "/stream/connections/{vhost}/{connection}" Vhost self::one_connection "One of them";
     heavy DELETE "/stream/connections/{vhost}/{connection}" Vhost self::close "Close it";
-    heavy GET "/stream/connections/{vhost}/{connection}/publishers" Vhost self::list(true) "Its publishers";
-    heavy GET "/stream/connections/{vhost}/{connection}/consumers" Vhost self::list(false) "Its subscriptions";
-    heavy GET "/stream/publishers" Management self::list(true) "Publishers of the stream protocol";
-    heavy GET "/stream/publishers/{vhost}" Vhost self::list(true) "The same in a virtual host";
-    heavy GET "/stream/publishers/{vhost}/{queue}" Vhost self::list(true) "The same for one stream";
-    heavy GET "/stream/consumers" Management self::list(false) "Subscriptions of the stream protocol";
-    heavy GET "/stream/consumers/{vhost}" Vhost self::list(false) "The same in a virtual host";
+    heavy GET "/stream/connections/{vhost}/{connection}/publishers" Vhost self::list_publishers "Its publishers";
+    heavy GET "/stream/connections/{vhost}/{connection}/consumers" Vhost self::list_consumers "Its subscriptions";
+    heavy GET "/stream/publishers" Management self::list_publishers "Publishers of the stream protocol";
+    heavy GET "/stream/publishers/{vhost}" Vhost self::list_publishers "The same in a virtual host";
+    heavy GET "/stream/publishers/{vhost}/{queue}" Vhost self::list_publishers "The same for one stream";
+    heavy GET "/stream/consumers" Management self::list_consumers "Subscriptions of the stream protocol";
+    heavy GET "/stream/consumers/{vhost}" Vhost self::list_consumers "The same in a virtual host";
     heavy GET "/stream/{vhost}/{queue}/tracking" Vhost self::tracking "A stream's stored offsets and its producers' sequences";
     heavy PUT "/stream/super-streams/{vhost}/{name}" Vhost self::add_super_stream "Declare a super stream";
 };
 
-/// The clients that the user may see, and of these only the one that the path names.
-async fn selected(api: &Api, call: &Call) -> Result<Vec<Client>, Response> {
+/// The stream clients that the user may see. If the path names a connection, only that one, which
+/// must exist.
+async fn selected_clients(api: &Api, call: &Call) -> Result<Vec<Client>, Response> {
     api.check_path(call)?;
     let mut all = clients(visible(api, call, false).await?);
     let name = call.name("connection");
@@ -47,7 +48,7 @@ async fn selected(api: &Api, call: &Call) -> Result<Vec<Client>, Response> {
 }
 
 async fn list_connections(api: Rc<Api>, call: Call) -> Handled {
-    let rows = selected(&api, &call)
+    let rows = selected_clients(&api, &call)
         .await?
         .iter()
         .map(|(connection, _)| connection_row(connection))
@@ -56,41 +57,54 @@ async fn list_connections(api: Rc<Api>, call: Call) -> Handled {
 }
 
 async fn one_connection(api: Rc<Api>, call: Call) -> Handled {
-    Ok(Response::json(&connection_row(
-        &selected(&api, &call)
-            .await?
-            .first()
-            .ok_or_else(Response::not_found)?
-            .0,
-    )))
+    let clients = selected_clients(&api, &call).await?;
+    let (connection, _) = clients.first().ok_or_else(Response::not_found)?;
+    Ok(Response::json(&connection_row(connection)))
 }
 
 async fn close(api: Rc<Api>, call: Call) -> Handled {
-    selected(&api, &call).await?;
+    selected_clients(&api, &call).await?;
     connections::close(api, call).await
 }
 
-async fn list(api: Rc<Api>, call: Call, is_of_publishers: bool) -> Handled {
-    let clients = selected(&api, &call).await?;
-    let mut rows = if is_of_publishers {
-        publishers(&clients)
-    } else {
-        consumers(&api.admin, &clients).await
-    };
-    rows.retain(|(_, row)| call.name("queue").is_empty() || row["stream"] == call.name("queue"));
-    let rows = rows.into_iter().map(|(at, mut row)| {
-        let connection = &clients[at].0;
-        row["queue"] = json!({"name": row["stream"], "vhost": connection.vhost});
-        row["connection_details"] = json!({
-            "name": connection.name, "node": connection.node, "user": connection.user,
-            "peer_host": connection.peer.ip().to_canonical(), "peer_port": connection.peer.port(),
-        });
-        row
-    });
-    verbs::listed(&call, rows.collect(), "stream").await
+async fn list_publishers(api: Rc<Api>, call: Call) -> Handled {
+    let clients = selected_clients(&api, &call).await?;
+    let rows = complete_rows(&call, &clients, publishers(&clients));
+    verbs::listed(&call, rows, "stream").await
 }
 
-/// The query's `type` may select `offset` or `writer`.
+async fn list_consumers(api: Rc<Api>, call: Call) -> Handled {
+    let clients = selected_clients(&api, &call).await?;
+    let rows = consumers(&api.admin, &clients).await;
+    let rows = complete_rows(&call, &clients, rows);
+    verbs::listed(&call, rows, "stream").await
+}
+
+/// Adds the queue and the connection to rows of publishers or subscriptions, each of which comes
+/// with the index of its client. If the path names a stream, only that stream's rows are kept.
+fn complete_rows(call: &Call, clients: &[Client], rows: Vec<(usize, Value)>) -> Vec<Value> {
+    let stream = call.name("queue");
+    let mut complete = Vec::new();
+    for (index, mut row) in rows {
+        if !stream.is_empty() && row["stream"] != stream {
+            continue;
+        }
+        let (connection, _) = &clients[index];
+        row["queue"] = json!({"name": row["stream"], "vhost": connection.vhost});
+        row["connection_details"] = json!({
+            "name": connection.name,
+            "node": connection.node,
+            "user": connection.user,
+            "peer_host": connection.peer.ip().to_canonical(),
+            "peer_port": connection.peer.port(),
+        });
+        complete.push(row);
+    }
+    complete
+}
+
+/// Returns a stream's stored offsets and its producers' sequences. The query parameter `type` may
+/// select only `offset` or only `writer`.
 async fn tracking(api: Rc<Api>, call: Call) -> Handled {
     api.check_path(&call)?;
     api.check_all(
@@ -99,37 +113,39 @@ async fn tracking(api: Rc<Api>, call: Call) -> Handled {
         &[Question::Queue(Access::Read, call.name("queue"))],
     )
     .await?;
-    let kinds = Vec::from_iter(["offset", "writer"].into_iter().filter(|kind| {
+
+    let mut kinds = vec!["offset", "writer"];
+    kinds.retain(|kind| {
         call.query("type")
             .is_none_or(|only| only == "all" || only == *kind)
-    }));
-    let request = kinds
-        .iter()
-        .fold(call.request("list_stream_tracking"), |request, kind| {
-            request.with(kind, true)
-        });
+    });
+    let mut request = call.request("list_stream_tracking");
+    for kind in &kinds {
+        request = request.with(kind, true);
+    }
     let rows = api
         .admin
         .perform(request.with("stream", call.name("queue")))
         .await?;
-    let of_kind = |kind: &str| {
-        let own = rows.iter().filter(|row| row["type"] == kind);
-        Value::from_iter(own.map(|row| {
-            (
-                row["name"].as_str().unwrap_or_default(),
-                row["tracking_value"].clone(),
-            )
-        }))
-    };
-    Ok(Response::json(&Value::from_iter(
-        kinds.iter().map(|kind| (format!("{kind}s"), of_kind(kind))),
-    )))
+
+    let mut body = serde_json::Map::new();
+    for kind in kinds {
+        let mut values = serde_json::Map::new();
+        for row in rows.iter().filter(|row| row["type"] == kind) {
+            let name = row["name"].as_str().unwrap_or_default();
+            values.insert(name.to_owned(), row["tracking_value"].clone());
+        }
+        body.insert(format!("{kind}s"), Value::Object(values));
+    }
+    Ok(Response::json(&Value::Object(body)))
 }
 
-/// The body has `partitions` or `binding-keys`, and may have the streams' `arguments`.
+/// Declares a super stream. The body has `partitions` or `binding-keys`, and may have the streams'
+/// `arguments`.
 async fn add_super_stream(api: Rc<Api>, call: Call) -> Handled {
     api.check_path(&call)?;
-    let (fields, name): (Fields, _) = (call.fields()?, call.name("name"));
+    let fields: Fields = call.fields()?;
+    let name = call.name("name");
     let mut request = call
         .request("add_super_stream")
         .with("partitions", fields.integer("partitions")?);
@@ -148,24 +164,20 @@ async fn add_super_stream(api: Rc<Api>, call: Call) -> Handled {
                 .map_or_else(|| value.to_string(), str::to_owned),
         );
     }
-    let streams = Vec::from_iter(
-        partition_keys(&api.admin, &request)?
-            .iter()
-            .map(|key| format!("{name}-{key}")),
-    );
-    let of_streams = streams.iter().flat_map(|name| {
-        [Access::Configure, Access::Write].map(|access| Question::Queue(access, name.as_str()))
-    });
-    let questions = [Access::Configure, Access::Read]
-        .map(|access| Question::Exchange(access, name))
-        .into_iter()
-        .chain(of_streams);
-    api.check_all(
-        user_of(&call)?,
-        call.name("vhost"),
-        &Vec::from_iter(questions),
-    )
-    .await?;
+
+    let keys = partition_keys(&api.admin, &request)?;
+    let streams: Vec<String> = keys.iter().map(|key| format!("{name}-{key}")).collect();
+    let mut questions = vec![
+        Question::Exchange(Access::Configure, name),
+        Question::Exchange(Access::Read, name),
+    ];
+    for stream in &streams {
+        questions.push(Question::Queue(Access::Configure, stream.as_str()));
+        questions.push(Question::Queue(Access::Write, stream.as_str()));
+    }
+    api.check_all(user_of(&call)?, call.name("vhost"), &questions)
+        .await?;
+
     api.admin.perform(request).await?;
     Ok(Response::put(true))
 }

@@ -21,9 +21,11 @@ use warren_session::session::describe::ConnectionInfo;
 use crate::NAME;
 use crate::arguments::{ArgumentType, STREAM_ARGUMENTS, stream_arguments};
 use crate::connection::Listing;
+use crate::connection::listed::ListedSubscription;
 use crate::options::Stream;
 
-/// A node answers the one that ends with `_here` for the streams that it leads.
+/// The operations that the protocol adds. Nodes send `stream_query_here` to each other, and each
+/// answers it for the streams that it leads.
 pub(crate) const VERBS: &[Verb] = &[
     verb!("list_stream_connections", |admin, _| list_connections(
         admin
@@ -52,23 +54,20 @@ pub(crate) const VERBS: &[Verb] = &[
 /// A connection of the stream protocol, with its publishers and subscriptions.
 pub(crate) type Client = (ConnectionInfo, Listing);
 
-/// Those of the connections that speak the protocol.
+/// Selects the connections that speak the stream protocol, and decodes their listings.
 pub(crate) fn clients(connections: Vec<ConnectionInfo>) -> Vec<Client> {
-    let own = connections
-        .into_iter()
-        .filter(|connection| connection.protocol_label == NAME.label);
-    own.map(|mut connection| {
-        (
-            serde_json::from_value(connection.own.take()).unwrap_or_default(),
-            connection,
-        )
-    })
-    .map(|(listed, connection)| (connection, listed))
-    .collect()
+    let mut clients = Vec::new();
+    for mut connection in connections {
+        if connection.protocol_label == NAME.label {
+            let listing = serde_json::from_value(connection.own.take()).unwrap_or_default();
+            clients.push((connection, listing));
+        }
+    }
+    clients
 }
 
-/// Those of the request's virtual host. They include the last known ones of nodes that do not
-/// answer.
+/// The stream clients in the request's virtual host, including the last known ones of nodes that do
+/// not answer.
 async fn clients_in(admin: &Admin, request: &Request) -> Result<Vec<Client>, Failure> {
     let vhost = known_vhost(admin, request)?;
     let mut all = admin.connections(false, Default::default()).await;
@@ -91,7 +90,7 @@ fn required<'a>(request: &'a Request, key: &str) -> Result<&'a str, Failure> {
         .ok_or_else(|| Failure::invalid(format!("--{key} must be given")))
 }
 
-fn stream_of(admin: &Admin, request: &Request) -> Result<Arc<Queue>, Failure> {
+fn requested_stream(admin: &Admin, request: &Request) -> Result<Arc<Queue>, Failure> {
     let vhost = known_vhost(admin, request)?;
     let name = required(request, "stream")?;
     let stream = admin
@@ -110,7 +109,8 @@ fn stream_of(admin: &Admin, request: &Request) -> Result<Arc<Queue>, Failure> {
 async fn list_connections(admin: &Admin) -> Rows {
     let row = |(connection, listed): Client| {
         let mut row = admin.connection_row(connection);
-        (row["conn_name"], row["connection_state"]) = (row["name"].clone(), row["state"].clone());
+        row["conn_name"] = row["name"].clone();
+        row["connection_state"] = row["state"].clone();
         row["heartbeat"] = row["timeout"].clone();
         row["subscriptions"] = listed.subscriptions.len().into();
         row.to_string()
@@ -118,69 +118,87 @@ async fn list_connections(admin: &Admin) -> Rows {
     Ok(map_in_turns(clients(admin.reachable_connections(false).await), row).await)
 }
 
-/// A row for each publisher, with the position of its client.
+/// A row for each publisher of the clients, with the index of its client.
 pub(crate) fn publishers(clients: &[Client]) -> Vec<(usize, Value)> {
-    let each = clients
-        .iter()
-        .enumerate()
-        .flat_map(|(at, (_, listed))| listed.publishers.iter().map(move |one| (at, json!(one))));
-    each.collect()
+    let mut rows = Vec::new();
+    for (index, (_, listing)) in clients.iter().enumerate() {
+        for publisher in &listing.publishers {
+            rows.push((index, json!(publisher)));
+        }
+    }
+    rows
 }
 
-/// A row for each subscription, with the position of its client. Its lag is null if its stream has
-/// no leader.
+/// A row for each subscription of the clients, with the index of its client.
 pub(crate) async fn consumers(admin: &Admin, clients: &[Client]) -> Vec<(usize, Value)> {
     let catalog = admin.catalog();
-    let all = clients
-        .iter()
-        .enumerate()
-        .flat_map(|(at, (connection, listed))| {
-            let group = |stream| {
-                catalog
-                    .queue(&connection.vhost, stream)
-                    .map_or(0, |queue| queue.group)
-            };
-            listed
-                .subscriptions
-                .iter()
-                .map(move |one| (at, one, group(&one.stream)))
-        });
-    let all = Vec::from_iter(all);
-    let next: BTreeMap<_, u64> = query(
-        admin,
-        all.iter().map(|(.., group)| *group).collect(),
-        &Query::Next,
-    )
-    .await;
-    let rows = all.into_iter().map(|(at, one, group)| {
-        let lag = next.get(&group).map(|next| if one.consumed == 0 { 0 } else { next.saturating_sub(one.offset + 1) });
-        let status = if !one.is_single { "up" } else if one.active { "single_active" } else { "waiting" };
-        let row = json!({
-            "subscription_id": one.subscription_id, "stream": one.stream, "credits": one.credits, "consumed": one.consumed,
-            "offset": one.offset, "offset_lag": lag, "active": one.active, "activity_status": status, "properties": one.properties,
-        });
-        (at, row)
-    });
-    rows.collect()
+    let mut subscriptions = Vec::new();
+    let mut streams = BTreeSet::new();
+    for (index, (connection, listing)) in clients.iter().enumerate() {
+        for subscription in &listing.subscriptions {
+            let stream = catalog.queue(&connection.vhost, &subscription.stream);
+            let group = stream.map_or(0, |stream| stream.group);
+            streams.insert(group);
+            subscriptions.push((index, subscription, group));
+        }
+    }
+
+    let next_offsets: BTreeMap<_, u64> = query(admin, streams, &Query::Next).await;
+    let mut rows = Vec::new();
+    for (index, subscription, group) in subscriptions {
+        let next_offset = next_offsets.get(&group).copied();
+        rows.push((index, consumer_row(subscription, next_offset)));
+    }
+    rows
 }
 
-/// Gives such rows the columns of the command line.
+/// One subscription as a row. Its lag is null without the stream's `next_offset`, which is unknown
+/// while the stream has no leader.
+fn consumer_row(subscription: &ListedSubscription, next_offset: Option<u64>) -> Value {
+    let lag = match next_offset {
+        None => None,
+        Some(_) if subscription.consumed == 0 => Some(0),
+        Some(next_offset) => Some(next_offset.saturating_sub(subscription.offset + 1)),
+    };
+    let status = if !subscription.is_single {
+        "up"
+    } else if subscription.active {
+        "single_active"
+    } else {
+        "waiting"
+    };
+    json!({
+        "subscription_id": subscription.subscription_id,
+        "stream": subscription.stream,
+        "credits": subscription.credits,
+        "consumed": subscription.consumed,
+        "offset": subscription.offset,
+        "offset_lag": lag,
+        "active": subscription.active,
+        "activity_status": status,
+        "properties": subscription.properties,
+    })
+}
+
+/// Gives rows of publishers or subscriptions the columns of the command line: adds their
+/// connection's pid and node, and renames each field in `counts` to `messages_` and its name.
 fn with_columns(
     admin: &Admin,
     clients: &[Client],
     rows: Vec<(usize, Value)>,
     counts: &[&str],
 ) -> Rows {
-    let rows = rows.into_iter().map(|(at, mut row)| {
-        let connection = &clients[at].0;
+    let mut lines = Vec::new();
+    for (index, mut row) in rows {
+        let (connection, _) = &clients[index];
         row["connection_pid"] = admin.pid(connection.session).into();
         row["node"] = connection.node.as_str().into();
-        counts
-            .iter()
-            .for_each(|count| row[format!("messages_{count}")] = row[count].take());
-        row.to_string()
-    });
-    Ok(rows.collect())
+        for count in counts {
+            row[format!("messages_{count}")] = row[count].take();
+        }
+        lines.push(row.to_string());
+    }
+    Ok(lines)
 }
 
 async fn list_publishers(admin: &Admin, request: &Request) -> Rows {
@@ -219,6 +237,7 @@ async fn query<T: DeserializeOwned + Send + 'static>(
         .collect()
 }
 
+/// Asks one stream's leader a question. Fails if it does not answer in time.
 async fn query_one<T: DeserializeOwned + Send + 'static>(
     admin: &Admin,
     stream: &Queue,
@@ -236,16 +255,15 @@ async fn query_one<T: DeserializeOwned + Send + 'static>(
         .ok_or_else(silent)
 }
 
+/// Answers the request's `query` for those of its `streams` that this node leads. Each row is a
+/// group id with its answer.
 async fn query_here(admin: &Admin, request: &Request) -> Rows {
     let query = request.parse::<Query>("query")?;
     let mut rows = Vec::new();
     for stream in request.parse::<Vec<u64>>("streams")? {
-        rows.extend(
-            admin
-                .query_here::<Value>(stream, &query)
-                .await
-                .map(|answer| json!((stream, answer)).to_string()),
-        );
+        if let Some(answer) = admin.query_here::<Value>(stream, &query).await {
+            rows.push(json!((stream, answer)).to_string());
+        }
     }
     Ok(rows)
 }
@@ -256,17 +274,21 @@ async fn list_groups(admin: &Admin, request: &Request) -> Rows {
     let members = clients
         .iter()
         .flat_map(|(_, listed)| &listed.subscriptions)
-        .filter(|one| one.is_single);
-    let streams =
-        members.filter_map(|one| Some(catalog.queue(request.name("vhost"), &one.stream)?.group));
+        .filter(|subscription| subscription.is_single);
+    let streams = members
+        .filter_map(|member| Some(catalog.queue(request.name("vhost"), &member.stream)?.group));
     let mut rows = Vec::new();
     for (stream, groups) in query::<Groups>(admin, streams.collect(), &Query::Groups).await {
         let stream = catalog.queue_by_group(stream).map(|queue| &queue.name);
-        rows.extend(groups.into_iter().map(|(name, group)| {
-            let partition = group.partition.map_or(-1, i64::from);
-            let members = group.members.len();
-            json!({"stream": stream, "reference": name, "partition_index": partition, "consumers": members}).to_string()
-        }));
+        for (name, group) in groups {
+            let row = json!({
+                "stream": stream,
+                "reference": name,
+                "partition_index": group.partition.map_or(-1, i64::from),
+                "consumers": group.members.len(),
+            });
+            rows.push(row.to_string());
+        }
     }
     Ok(rows)
 }
@@ -281,76 +303,113 @@ fn no_group(request: &Request) -> Failure {
 }
 
 async fn list_members(admin: &Admin, request: &Request) -> Rows {
-    let stream = stream_of(admin, request)?;
+    let stream = requested_stream(admin, request)?;
     let name = required(request, "reference")?;
     let group = query_one::<Groups>(admin, &stream, &Query::Groups)
         .await?
         .remove(name)
         .ok_or_else(|| no_group(request))?;
-    let clients = BTreeMap::from_iter(
-        clients_in(admin, request)
-            .await?
-            .into_iter()
-            .map(|client| (client.0.session, client)),
-    );
-    let rows = group.members.iter().map(|member @ (session, consumer)| {
-        let client = clients.get(session);
-        let subscription =
-            client.and_then(|(_, listed)| listed.subscriptions.iter().find(|one| one.consumer == *consumer));
-        let is_connected = client.is_some_and(|(connection, _)| connection.state != warren_admin::clients::DOWN);
-        let activity = if group.active == Some(*member) { "active" } else { "waiting" };
-        json!({
-            "subscription_id": subscription.map(|one| one.subscription_id),
-            "connection_name": client.map(|(connection, _)| &connection.name),
-            "state": format!("{activity} ({})", if is_connected { "connected" } else { "disconnected" }),
-        })
-    });
-    Ok(rows.map(|row| row.to_string()).collect())
-}
+    let mut clients_by_session = BTreeMap::new();
+    for (connection, listing) in clients_in(admin, request).await? {
+        clients_by_session.insert(connection.session, (connection, listing));
+    }
 
-/// A row of the type `dropped` says how many names of a type the stream has forgotten.
-async fn list_tracking(admin: &Admin, request: &Request) -> Rows {
-    let stream = stream_of(admin, request)?;
     let mut rows = Vec::new();
-    let row = |kind: &str, name: &str, value: u64| {
-        json!({"type": kind, "name": name, "tracking_value": value}).to_string()
-    };
-    let queries = [
-        ("offset", "writer", Query::Offsets as fn(_) -> _),
-        ("writer", "offset", Query::Sequences),
-    ];
-    for (kind, _, query) in queries
-        .into_iter()
-        .filter(|(kind, other, _)| request.is_set(kind) || !request.is_set(other))
-    {
-        let mut after = None;
-        loop {
-            let Page { mut names, dropped } = query_one(admin, &stream, &query(after)).await?;
-            rows.extend(names.iter().map(|(name, value)| row(kind, name, *value)));
-            after = names.pop().map(|(name, _)| name);
-            if after.is_none() {
-                rows.extend((dropped > 0).then(|| row("dropped", kind, dropped)));
-                break;
-            }
-        }
+    for member in &group.members {
+        let (session, consumer) = member;
+        let client = clients_by_session.get(session);
+        let subscription = client.and_then(|(_, listing)| {
+            listing
+                .subscriptions
+                .iter()
+                .find(|subscription| subscription.consumer == *consumer)
+        });
+        let is_connected =
+            client.is_some_and(|(connection, _)| connection.state != warren_admin::clients::DOWN);
+        let connectivity = if is_connected {
+            "connected"
+        } else {
+            "disconnected"
+        };
+        let activity = if group.active == Some(*member) {
+            "active"
+        } else {
+            "waiting"
+        };
+
+        let row = json!({
+            "subscription_id": subscription.map(|subscription| subscription.subscription_id),
+            "connection_name": client.map(|(connection, _)| &connection.name),
+            "state": format!("{activity} ({connectivity})"),
+        });
+        rows.push(row.to_string());
     }
     Ok(rows)
 }
 
-fn check_version(admin: &Admin) -> Result<(), Failure> {
-    let text = "this needs the cluster's newer formats: run 'warrenctl enable_feature_flag all'";
-    (admin.catalog().version() >= version::STREAM_PROTOCOL)
-        .then_some(())
-        .ok_or_else(|| Failure::invalid(text))
+/// Lists a stream's stored offsets (type `offset`) and its producers' sequences (type `writer`).
+/// Without either flag in the request it lists both.
+async fn list_tracking(admin: &Admin, request: &Request) -> Rows {
+    let stream = requested_stream(admin, request)?;
+    let wants_offsets = request.is_set("offset");
+    let wants_sequences = request.is_set("writer");
+
+    let mut rows = Vec::new();
+    if wants_offsets || !wants_sequences {
+        rows.extend(tracking_rows(admin, &stream, "offset", Query::Offsets).await?);
+    }
+    if wants_sequences || !wants_offsets {
+        rows.extend(tracking_rows(admin, &stream, "writer", Query::Sequences).await?);
+    }
+    Ok(rows)
 }
 
+/// Reads all pages of one `kind` of names from a stream. `page_after` builds the query for the page
+/// after a name. A last row of the type `dropped` says how many names the stream has forgotten.
+async fn tracking_rows(
+    admin: &Admin,
+    stream: &Queue,
+    kind: &str,
+    page_after: fn(Option<String>) -> Query,
+) -> Rows {
+    let row = |kind: &str, name: &str, value: u64| {
+        json!({"type": kind, "name": name, "tracking_value": value}).to_string()
+    };
+
+    let mut rows = Vec::new();
+    let mut last_name = None;
+    loop {
+        let Page { mut names, dropped } = query_one(admin, stream, &page_after(last_name)).await?;
+        rows.extend(names.iter().map(|(name, value)| row(kind, name, *value)));
+
+        last_name = names.pop().map(|(name, _)| name);
+        if last_name.is_none() {
+            if dropped > 0 {
+                rows.push(row("dropped", kind, dropped));
+            }
+            return Ok(rows);
+        }
+    }
+}
+
+/// Fails unless the cluster's format version supports the stream protocol.
+fn check_version(admin: &Admin) -> Result<(), Failure> {
+    if admin.catalog().version() < version::STREAM_PROTOCOL {
+        return Err(Failure::invalid(
+            "this needs the cluster's newer formats: run 'warrenctl enable_feature_flag all'",
+        ));
+    }
+    Ok(())
+}
+
+/// Sends a change through the log of the stream that the request names, and returns its answer.
 async fn call(
     admin: &Admin,
     request: &Request,
     kind: stream_request::Kind,
 ) -> Result<StreamAnswer, Failure> {
     check_version(admin)?;
-    let stream = stream_of(admin, request)?;
+    let stream = requested_stream(admin, request)?;
     admin.check_moved(&stream.vhost)?;
     let answer = admin
         .call_machine(
@@ -428,14 +487,15 @@ pub(crate) fn partition_keys(admin: &Admin, request: &Request) -> Result<Vec<Str
             .map(|key| key.to_string())
             .collect(),
     };
-    let text = format!("a super stream must have from 1 to {max} partitions");
-    (1..=max)
-        .contains(&keys.len())
-        .then_some(keys)
-        .ok_or_else(|| Failure::invalid(text))
+
+    if !(1..=max).contains(&keys.len()) {
+        let text = format!("a super stream must have from 1 to {max} partitions");
+        return Err(Failure::invalid(text));
+    }
+    Ok(keys)
 }
 
-/// The field of such a request for one of [`STREAM_ARGUMENTS`].
+/// The field in which a request for a super stream gives one of [`STREAM_ARGUMENTS`].
 pub(crate) fn field(key: &str) -> String {
     key.trim_start_matches("x-")
         .trim_start_matches("queue-")
@@ -447,17 +507,19 @@ async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
     let vhost = known_vhost(admin, request)?;
     let name = request.name("name");
     let keys = partition_keys(admin, request)?;
-    let given = BTreeMap::from_iter(STREAM_ARGUMENTS.into_iter().filter_map(
-        |(key, argument_type)| {
-            let text = request.optional(&field(key))?;
-            let number = if argument_type == ArgumentType::Number {
-                rabbitmq_size(text).map(|size| size.to_string())
-            } else {
-                iso_duration(text)
-            };
-            Some((key, number.unwrap_or_else(|| text.to_owned())))
-        },
-    ));
+
+    // Operators may write sizes with a unit, and ages as durations of ISO 8601.
+    let mut given = BTreeMap::new();
+    for (key, argument_type) in STREAM_ARGUMENTS {
+        let Some(text) = request.optional(&field(key)) else {
+            continue;
+        };
+        let converted = match argument_type {
+            ArgumentType::Number => rabbitmq_size(text).map(|size| size.to_string()),
+            ArgumentType::Text => iso_duration(text),
+        };
+        given.insert(key, converted.unwrap_or_else(|| text.to_owned()));
+    }
     let arguments = stream_arguments(|key| given.get(key).map(String::as_str))
         .map_err(|error| Failure::invalid(error.to_string()))?;
     let partitions = keys
@@ -486,21 +548,25 @@ async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
 /// Converts a duration of ISO 8601 with days, hours, minutes and seconds, such as `P1DT30M`, to an
 /// age such as `88200s`.
 fn iso_duration(text: &str) -> Option<String> {
-    let mut rest = text.strip_prefix('P')?;
+    let mut unparsed = text.strip_prefix('P')?;
     let mut seconds = 0_u64;
-    for (unit, length) in [('D', 86_400), ('T', 0), ('H', 3_600), ('M', 60), ('S', 1)] {
-        let Some((number, after)) = rest.split_once(unit) else {
-            // Without a T, an M would mean months.
-            if unit == 'T' { break } else { continue }
-        };
-        let number: u64 = if unit == 'T' {
-            number.is_empty().then_some(0)?
-        } else {
-            number.parse().ok()?
-        };
-        (rest, seconds) = (after, seconds.checked_add(number.checked_mul(length)?)?);
+    if let Some((days, after_days)) = unparsed.split_once('D') {
+        seconds = days.parse::<u64>().ok()?.checked_mul(86_400)?;
+        unparsed = after_days;
     }
-    rest.is_empty().then(|| format!("{seconds}s"))
+
+    // Without a T, an M would mean months.
+    if let Some(time) = unparsed.strip_prefix('T') {
+        unparsed = time;
+        for (unit, unit_seconds) in [('H', 3_600), ('M', 60), ('S', 1)] {
+            if let Some((count, after_unit)) = unparsed.split_once(unit) {
+                let count: u64 = count.parse().ok()?;
+                seconds = seconds.checked_add(count.checked_mul(unit_seconds)?)?;
+                unparsed = after_unit;
+            }
+        }
+    }
+    unparsed.is_empty().then(|| format!("{seconds}s"))
 }
 
 async fn delete_super_stream(admin: &Admin, request: &Request) -> Rows {

@@ -599,7 +599,7 @@ fn put_deliver(
     const EPOCH: u64 = 1;
 
     let mut frame = Writer::new(out.buffer(), key::DELIVER, version);
-    frame.trailing_len = entries.len();
+    frame.following = entries.len();
     frame.u8(subscription_id);
     if version > 1 {
         frame.u64(head.last);

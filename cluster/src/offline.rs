@@ -62,7 +62,7 @@ impl OfflineStore {
     }
 
     /// Performs a forced recovery offline: when the node next starts, the group consists of
-    /// `voters`. See [`forced_recovery`](crate::group::forced_recovery).
+    /// `voters`. See [`forced_recovery`].
     ///
     /// # Errors
     /// If the replica's state cannot be read, or the write fails.

@@ -29,7 +29,7 @@
 //!
 //! Integers in values are little-endian. The CRC-32 covers the key and the rest of the value, so it
 //! detects a value under the wrong key as well as a flipped bit. Every value ends with
-//! [parity](crate::parity).
+//! [parity].
 
 use std::ops::Range;
 

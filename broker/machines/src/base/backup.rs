@@ -1,6 +1,6 @@
 //! Decides which of a queue's messages belong to a backup, reads them, and restores them.
 //!
-//! A [`BackupSnapshot`] has the messages that the queue held when it was opened, and all that
+//! A `BackupSnapshot` has the messages that the queue held when it was opened, and all that
 //! arrived until it was closed, even if they were settled meanwhile. Like the machine, it knows
 //! only where they are in the log. It is replicated state, and its log entries are live, so every
 //! later leader can read it.

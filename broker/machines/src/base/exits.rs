@@ -30,7 +30,7 @@ pub struct Balance {
     pub gone: Gone,
 }
 
-/// The messages that [`Exits::remove`] removes from a queue.
+/// The messages that `Exits::remove` removes from a queue.
 #[derive(Clone, Copy)]
 pub enum Leaving<'a> {
     /// The message at this place in the log.

@@ -6,7 +6,7 @@
 //! says so, ends, or sends no more reports.
 //!
 //! Messages that were accepted before an alarm still have to be written. So the faster a node
-//! writes, the earlier it raises its disk alarm: see [`WriteRate`]. A node whose disk fills up
+//! writes, the earlier it raises its disk alarm: see `WriteRate`. A node whose disk fills up
 //! anyway restarts once space is free: see `reserve.rs`.
 //!
 //! Before its disk alarm is raised, a node frees the log entries that it only keeps for other

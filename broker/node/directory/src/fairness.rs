@@ -82,7 +82,7 @@ impl ActorTurn {
     }
 
     /// Accounts for a handler that ran from `began_ms` to `now_ms`, and must be called at its end.
-    /// After [`TURN_MS`] without a break, makes the actor yield before its next message.
+    /// After `TURN_MS` without a break, makes the actor yield before its next message.
     pub fn handled<A>(&mut self, ctx: &mut actix::Context<A>, began_ms: u64, now_ms: u64)
     where
         A: Actor<Context = actix::Context<A>>,
@@ -101,7 +101,7 @@ impl ActorTurn {
 }
 
 /// A stream's turn to evaluate filter expressions. Clients choose what those cost, and one message
-/// can take many times [`TURN_MS`], so the stream pays for the measured time with a pause.
+/// can take many times `TURN_MS`, so the stream pays for the measured time with a pause.
 pub struct FilterTurn(OwnedSemaphorePermit);
 
 impl FilterTurn {

@@ -1,7 +1,7 @@
 //! Fatal errors: the node exits with a logged reason and an exit status.
 //!
 //! A node ends when its store or the cluster's metadata cannot be trusted. Queues, connections and
-//! requests can fail alone: see [`contain`](crate::contain).
+//! requests can fail alone: see [`contain`].
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};

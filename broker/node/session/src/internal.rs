@@ -6,7 +6,7 @@
 //!  owner ── Client ──▶ State: Session ◀── task ◀──▶ queues, the metadata, statistics
 //! ```
 //!
-//! The owner starts a request in the [`State`] and waits there for the result. The [`task`] does
+//! The owner starts a request in the [`State`] and waits there for the result. The `task` does
 //! the IO. It outlives the owner, so the session ends in order even if an HTTP client disconnects.
 
 use std::net::{IpAddr, Ipv4Addr};

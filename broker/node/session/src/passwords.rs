@@ -7,7 +7,7 @@
 //! - Other passwords wait in one line for each address and user, the newest first, and a refusal
 //!   takes a while.
 //! - Several different passwords in one line mean guessing. Then each refusal holds up the line for
-//!   [`GUESS_PAUSE`], and no password is accepted at once any more, or a guesser need not wait for
+//!   `GUESS_PAUSE`, and no password is accepted at once any more, or a guesser need not wait for
 //!   refusals. One that has worked from this address before skips the line, and is accepted after
 //!   that same pause.
 

@@ -46,7 +46,7 @@ pub struct ProtocolTotals {
 }
 
 /// Who tried to log in, and from where. Address and user are empty for the sources beyond
-/// [`SOURCES_MAX`].
+/// `SOURCES_MAX`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LoginSource {
     pub protocol: String,

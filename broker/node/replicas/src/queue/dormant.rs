@@ -4,7 +4,7 @@
 //! elected becomes its *stand-in*: it reports the queue's counts, and campaigns first when the
 //! queue wakes. Nothing else depends on that choice.
 //!
-//! It uses no actor and no clock. [`Dormant::chore`] depends only on the record and the
+//! It uses no actor and no clock. `Dormant::chore` depends only on the record and the
 //! [`ClusterFacts`], so no reason to wake gets lost between two visits of the sweep.
 
 use std::sync::Arc;

@@ -258,7 +258,7 @@ impl State {
             && self.unflushed_bytes < UNFLUSHED_BYTES_MAX
     }
 
-    /// Publishes the message whose size was given to [`State::announce`]. If it has to wait for the
+    /// Publishes the message whose size was given to `State::announce`. If it has to wait for the
     /// user's backend or the node's lease, there is no room meanwhile, and
     /// [`State::check_failure`] reports a later refusal.
     ///

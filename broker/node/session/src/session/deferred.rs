@@ -2,7 +2,7 @@
 //!
 //! Each queue gets a copy of the message. Sending all copies at once could exceed the limit on the
 //! bytes that queues have not applied yet. Until all copies are sent, the client's socket is not
-//! read and its further requests wait. [`Session::flush`] sends the copies.
+//! read and its further requests wait. `Session::flush` sends the copies.
 //!
 //! Copies of an exchange's history and copies for the firehose take the same path.
 

@@ -49,7 +49,7 @@ pub enum Purpose {
     Brief,
     /// A grant has outlived its TTL. It stays in use until the answer comes.
     Refresh,
-    /// The session's periodic [review](super::review) checks a permission that is in use. Nobody
+    /// The session's periodic review checks a permission that is in use. Nobody
     /// waits for it, and there may be one for each client of a fleet.
     Review,
 }

@@ -277,7 +277,7 @@ pub enum Refusal {
     /// The node with this name tries to join with a data directory that was banned when it was
     /// forgotten.
     #[error(
-        "node '{0}' was forgotten by the cluster, with its data data_dir_id; it may join again \
+        "node '{0}' was forgotten by the cluster, with its data directory; it may join again \
          with an empty one, and with a clock that is not behind the others'"
     )]
     NodeForgotten(String),

@@ -2,8 +2,8 @@
 //! suspend.
 //!
 //! Setting the wall clock causes no jump, and so triggers no deadlines. The node's clock slews
-//! towards the wall clock by at most one part in `SLEW_DIVISOR`, and not at all if that is [far
-//! off](JUMP_MS).
+//! towards the wall clock by at most one part in `SLEW_DIVISOR`, and not at all if that is far
+//! off (`JUMP_MS`).
 //!
 //! Actors measure time with this clock, [`own_ms`]. It may have been wrong at the start, so the
 //! nodes compare their clocks when they connect and then periodically. `clock/agreement.rs` decides

@@ -3,6 +3,8 @@
 //! This crate knows nothing of AMQP, queues or exchanges: a group replicates opaque bytes into a
 //! [`machine::Machine`], and envelopes carry opaque bytes to mailboxes.
 
+#![warn(missing_docs, clippy::missing_errors_doc)]
+
 pub mod admission;
 pub mod disk_health;
 pub mod group;

@@ -5,6 +5,8 @@
 //! This crate only encodes and decodes: it does no IO and has no async code. Stored formats may
 //! gain fields, but existing fields never change.
 
+#![warn(missing_docs, clippy::missing_errors_doc)]
+
 pub mod buffer;
 #[cfg(feature = "grpc")]
 mod grpc;
@@ -24,6 +26,10 @@ pub const METADATA_GROUP: GroupId = 1;
 /// Generated from `schema/transport.proto`: peer links, snapshot transfers, operators' calls, the
 /// state of replicas.
 #[cfg(feature = "grpc")]
+#[expect(
+    clippy::missing_errors_doc,
+    reason = "tonic generates the client's methods"
+)]
 pub mod transport {
     #![allow(
         clippy::all,

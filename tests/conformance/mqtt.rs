@@ -168,16 +168,16 @@ fn retained(message: Publish) -> Publish {
 /// Encodes properties with one value, and then User Properties.
 fn forwarded(single: &[(u8, &str)], user: &[(&str, &str)]) -> Bytes {
     let mut out = Vec::new();
-    single
-        .iter()
-        .for_each(|(id, value)| put(&mut out, *id, &[value.as_bytes()]));
-    user.iter().for_each(|(name, value)| {
+    for (id, value) in single.iter() {
+        put(&mut out, *id, &[value.as_bytes()]);
+    }
+    for (name, value) in user.iter() {
         put(
             &mut out,
             USER_PROPERTY,
             &[name.as_bytes(), value.as_bytes()],
         )
-    });
+    }
     out.into()
 }
 

@@ -124,9 +124,9 @@ fn a_nodes_transient_queues_keep_a_broadcast_once_wherever_it_comes_from() {
             bodies.push(body);
         }
     }
-    queues
-        .iter()
-        .for_each(|queue| until_ready(&mut owner, channel, queue, 6));
+    for queue in queues.iter() {
+        until_ready(&mut owner, channel, queue, 6);
+    }
     let used = transient_bytes(&metrics);
     assert!((165_000..170_000).contains(&used), "{used} bytes");
     for queue in &queues {

@@ -190,9 +190,9 @@ fn a_queue_wakes_for_a_dead_consumer_a_waiting_one_a_policy_and_an_operator() {
     ] {
         dying.call(channel, &queue);
     }
-    ["held", "seen", "old"]
-        .into_iter()
-        .for_each(|queue| fill(&mut dying, queue, &[queue]));
+    for queue in ["held", "seen", "old"].into_iter() {
+        fill(&mut dying, queue, &[queue]);
+    }
     dying.call(channel, &consume("held", "first"));
     assert_eq!(dying.delivery(channel).text(), "held");
     living.call(channel, &consume("held", "second"));

@@ -110,9 +110,9 @@ fn a_will_is_sent_once_when_its_node_is_killed_and_an_expired_session_loses_its_
         connect(&cluster, 1, &persistent("watcher")),
         connect(&cluster, 2, &clean("clean watcher")),
     ];
-    watchers
-        .iter_mut()
-        .for_each(|watcher| watcher.subscribe("wills", 2));
+    for watcher in watchers.iter_mut() {
+        watcher.subscribe("wills", 2);
+    }
     await_queues(&cluster, 1, 1);
 
     cluster.kill(0);

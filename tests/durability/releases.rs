@@ -46,9 +46,9 @@ fn check(cluster: &Cluster, node: usize, directory: &Path, origin: Origin) {
     let definitions =
         fs::read_to_string(directory.join("definitions.json")).expect("the archive has them");
     sample::check_definitions(cluster, node, &definitions);
-    VHOSTS
-        .iter()
-        .for_each(|vhost| sample::check(cluster, node, vhost, origin));
+    for vhost in VHOSTS.iter() {
+        sample::check(cluster, node, vhost, origin);
+    }
 }
 
 #[test]
@@ -115,9 +115,9 @@ fn record(archive: &Path) {
             .into_owned()
     };
     ctl(&cluster, 0, &["backup", &file("backup")]);
-    VHOSTS
-        .iter()
-        .for_each(|vhost| sample::end_queue(&cluster, vhost));
+    for vhost in VHOSTS.iter() {
+        sample::end_queue(&cluster, vhost);
+    }
     ctl(
         &cluster,
         0,

@@ -52,12 +52,13 @@ fn check(frame: &Frame, line: &str, variables: &mut BTreeMap<String, String>) {
         };
         let (name, value) = header.split_once(':').unwrap_or((header, ""));
         let given = frame.header(&unescaped(name.trim_start_matches('!')));
-        let expected = match value.starts_with('$') {
-            true => variables
+        let expected = if value.starts_with('$') {
+            variables
                 .entry(value.to_owned())
                 .or_insert_with(|| given.unwrap_or_default().to_owned())
-                .clone(),
-            false => unescaped(value),
+                .clone()
+        } else {
+            unescaped(value)
         };
         assert_eq!(
             given,

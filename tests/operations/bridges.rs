@@ -503,7 +503,9 @@ fn three_clusters_in_a_ring_get_each_message_once() {
         federate(&ring[at], &ring[(at + 1) % ring.len()], "ring", 10);
     }
     for cluster in &ring {
-        NAMES.iter().for_each(|key| await_binding(cluster, key));
+        for key in NAMES.iter() {
+            await_binding(cluster, key);
+        }
     }
     // Links keep the order, so a message that went around would arrive before those of the next
     // round.

@@ -84,9 +84,9 @@ fn a_lone_replica_stands_in_until_there_is_a_leader_again() {
             .ok_or_else(|| format!("{rows:?}"))
     });
 
-    [0, 2]
-        .into_iter()
-        .for_each(|node| spawn_with_http(&mut cluster, node));
+    for node in [0, 2].into_iter() {
+        spawn_with_http(&mut cluster, node);
+    }
     cluster.await_healthy();
     await_fields(&cluster, 1, "overview", &totals(100, 0, 0));
     assert_eq!(metric(&cluster, &[0, 1, 2], "rabbitmq_queue_messages"), 100);
@@ -271,7 +271,9 @@ fn a_deposed_leader_knows_that_its_queue_is_empty() {
         "queues/%2F/jobs",
         &json!({"/messages": 0, "/counts_from": "replica"}),
     );
-    [1, 2].into_iter().for_each(|node| cluster.spawn(node));
+    for node in [1, 2].into_iter() {
+        cluster.spawn(node);
+    }
     cluster.await_healthy();
     cluster.finish();
 }

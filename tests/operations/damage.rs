@@ -99,9 +99,10 @@ fn one_of_three(what: &str, injure: impl Fn(&mut Cluster)) {
     publish(&cluster, 0, COUNT..COUNT + 50);
     let is_empty = !cluster.data(2).exists();
     cluster.spawn(2);
-    match is_empty {
-        true => cluster.await_healthy(),
-        false => await_repaired(&mut cluster, 2),
+    if is_empty {
+        cluster.await_healthy()
+    } else {
+        await_repaired(&mut cluster, 2)
     }
     // Kill a healthy node, so that the quorum depends on the repaired one.
     cluster.kill(1);

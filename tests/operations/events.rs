@@ -49,8 +49,9 @@ impl Subscriber {
         let mut client = login.connect();
         let channel = client.channel();
         client.call(channel, &durable("events"));
-        keys.iter()
-            .for_each(|key| _ = client.call(channel, &bind("events", EXCHANGE, key)));
+        for key in keys.iter() {
+            _ = client.call(channel, &bind("events", EXCHANGE, key))
+        }
         Self {
             client,
             channel,
@@ -256,9 +257,9 @@ fn each_action_is_published_once_with_its_user() {
             ..exchange("brief", "topic")
         },
     );
-    ["brief", "e"]
-        .iter()
-        .for_each(|source| _ = client.call(channel, &bind("events", source, "")));
+    for source in ["brief", "e"].iter() {
+        _ = client.call(channel, &bind("events", source, ""))
+    }
     client.call(channel, &unbind("events", "brief", ""));
     client.call(
         channel,

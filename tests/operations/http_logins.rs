@@ -115,7 +115,9 @@ fn start(cluster: &mut Cluster, conf: &str) -> Vec<Api> {
             &[("WARREN_MANAGEMENT_LISTEN", &cluster.tls_address(node))],
         );
     }
-    members.iter().for_each(|node| cluster.await_ready(*node));
+    for node in members.iter() {
+        cluster.await_ready(*node);
+    }
     members
         .iter()
         .map(|node| Api(cluster.tls_address(*node)))
@@ -464,9 +466,9 @@ fn a_service_is_told_the_virtual_host_and_the_client_id_of_a_login() {
         attempt("device", "other").err(),
         Some(Some(mqtt::Code::BAD_CREDENTIALS))
     );
-    ["device", "local:device"]
-        .into_iter()
-        .for_each(|user| drop(attempt(user, "known")));
+    for user in ["device", "local:device"].into_iter() {
+        drop(attempt(user, "known"));
+    }
     assert_eq!(api.status(&basic("device", "p"), "GET queues/north"), 401);
     let asked = service.asked.read().expect("no panic").clone();
     let logins = asked
@@ -497,9 +499,9 @@ fn an_outage_of_a_service_pauses_its_subscribers_after_the_grace_and_a_no_ends_t
     let mut device = mqtt::Client::connect(&cluster.mqtt_address(0), &connect);
     device.subscribe("news", 1);
     let mut local = mqtt::Client::connect(&cluster.mqtt_address(0), &mqtt::clean("local"));
-    ["news", "wills"]
-        .into_iter()
-        .for_each(|topic| local.subscribe(topic, 1));
+    for topic in ["news", "wills"].into_iter() {
+        local.subscribe(topic, 1);
+    }
 
     service.status.store(500, Ordering::Relaxed);
     let mut number = 0;

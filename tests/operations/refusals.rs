@@ -38,9 +38,10 @@ fn answered(connection: &mut Connection, from: u64) -> BTreeSet<u64> {
             other => panic!("{other:?} with {} open", open.len()),
         };
         let Tags { tag, multiple } = tags;
-        let named: Vec<u64> = match multiple {
-            true => open.range(..=tag).copied().collect(),
-            false => vec![tag],
+        let named: Vec<u64> = if multiple {
+            open.range(..=tag).copied().collect()
+        } else {
+            vec![tag]
         };
         for tag in named {
             assert!(open.remove(&tag), "publish {tag} was answered twice");

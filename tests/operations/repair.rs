@@ -205,8 +205,9 @@ fn a_message_that_is_damaged_everywhere_takes_no_neighbour_with_it() {
         // The snapshot covers the first of them.
         let lost = [COUNT, 5 * COUNT - 5];
         (0..3).for_each(|node| {
-            lost.into_iter()
-                .for_each(|number| rot_within(&cluster, node, number, 5_000..15_000))
+            for number in lost.into_iter() {
+                rot_within(&cluster, node, number, 5_000..15_000);
+            }
         });
         start(&mut cluster);
         assert_eq!(missing(&cluster, 5 * COUNT), lost);
@@ -263,7 +264,9 @@ fn a_single_node_loses_only_the_damaged_messages_and_says_so() {
     stop(&mut cluster, true);
     // The snapshot covers the first of them, and not the second.
     let lost = [5, COUNT - 5];
-    lost.into_iter().for_each(|number| rot(&cluster, 0, number));
+    for number in lost.into_iter() {
+        rot(&cluster, 0, number);
+    }
     start(&mut cluster);
     assert_eq!(missing(&cluster, COUNT), lost);
     assert!(cluster.log(0).contains("no replica has an intact copy"));

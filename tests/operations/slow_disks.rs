@@ -113,9 +113,9 @@ fn calls_and_reads_go_on_while_no_disk_syncs_and_all_that_is_promised_waits() {
         let request = server.delivery(1).text();
         publish(server, "replies", &request);
         assert_eq!(caller.delivery(1).text(), number.to_string());
-        [caller, server]
-            .iter_mut()
-            .for_each(|client| client.send(1, &ack(number)));
+        for client in [caller, server].iter_mut() {
+            client.send(1, &ack(number));
+        }
     };
     other.call(1, &consume("booked", ""));
     other.call(1, &consume("safe", ""));
@@ -124,9 +124,9 @@ fn calls_and_reads_go_on_while_no_disk_syncs_and_all_that_is_promised_waits() {
         publish(&mut publisher, queue, "first");
     }
     publisher.confirmed(1);
-    [&mut caller, &mut server, &mut other]
-        .iter_mut()
-        .for_each(|client| drop(client.delivery(1)));
+    for client in [&mut caller, &mut server, &mut other].iter_mut() {
+        drop(client.delivery(1));
+    }
     assert!(other.get(1, "empty", false).is_none());
 
     fs::write(&switch, "").expect("the node's directory can be written");

@@ -56,9 +56,9 @@ fn replace(cluster: &mut Cluster, load: &Load, node: usize, release: Release) {
     load.await_confirms(PROGRESS, PATIENCE);
     release.spawn(cluster, node);
     cluster.await_healthy();
-    QUEUES
-        .iter()
-        .for_each(|queue| cluster.lead(node, queue, node));
+    for queue in QUEUES.iter() {
+        cluster.lead(node, queue, node);
+    }
     load.await_confirms(PROGRESS, PATIENCE);
 }
 

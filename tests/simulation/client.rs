@@ -892,9 +892,10 @@ impl Client {
         let mut unsent = Vec::new();
         for _ in 0..random.from(1, options.burst) {
             let is_held = self.speaks == Speaks::Amqp10 && !self.may_transfer();
-            let is_done = match self.draining {
-                true => owed.is_none() || !self.unconfirmed.is_empty(),
-                false => self.published >= options.messages,
+            let is_done = if self.draining {
+                owed.is_none() || !self.unconfirmed.is_empty()
+            } else {
+                self.published >= options.messages
             };
             if is_held || is_done || self.unconfirmed.len() as u64 >= options.window {
                 break;

@@ -80,9 +80,9 @@ impl World {
             }
         };
         self.say(|| format!("node {id}: {records:?} rot"));
-        records
-            .into_iter()
-            .for_each(|record| store.memory().corrupt(record));
+        for record in records.into_iter() {
+            store.memory().corrupt(record);
+        }
         self.summary.rots += 1;
         match self.faults.below(6) {
             0 | 1 => {}
@@ -254,9 +254,10 @@ impl World {
     pub(crate) fn handle_damage(&mut self, id: NodeId, error: &group::Error) -> bool {
         let store = &self.nodes[&id].store;
         let has_forgotten = matches!(error, group::Error::Lost { .. });
-        let is_explained = match has_forgotten {
-            true => store.has_forgotten.load(Ordering::Relaxed),
-            false => error.is_damage() && store.memory().is_corrupt(),
+        let is_explained = if has_forgotten {
+            store.has_forgotten.load(Ordering::Relaxed)
+        } else {
+            error.is_damage() && store.memory().is_corrupt()
         };
         if is_explained {
             self.summary.found_forgotten += u64::from(has_forgotten);

@@ -369,9 +369,9 @@ impl World {
                 Some(mutation) => mutation.spoil_packet(packet, it.node),
                 None => vec![packet],
             };
-            packets
-                .iter()
-                .for_each(|packet| packet.encode(it.version, &mut bytes));
+            for packet in packets.iter() {
+                packet.encode(it.version, &mut bytes);
+            }
         }
         if !bytes.is_empty() {
             let Connection { node, process, .. } = shared.connections[&key];

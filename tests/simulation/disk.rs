@@ -321,9 +321,10 @@ impl LogStore for Store {
         index: u64,
     ) -> Poll<Result<Option<LogEntry>, Error>> {
         // Some entries are in memory, so that their messages could overtake others.
-        match self.delays_reads.load(Ordering::Relaxed) && !index.is_multiple_of(5) {
-            true => Poll::Pending,
-            false => Poll::Ready(self.entry(group, generation, index)),
+        if self.delays_reads.load(Ordering::Relaxed) && !index.is_multiple_of(5) {
+            Poll::Pending
+        } else {
+            Poll::Ready(self.entry(group, generation, index))
         }
     }
 

@@ -156,9 +156,9 @@ impl World {
         {
             return node.is_cut_off = false;
         }
-        std::mem::take(&mut node.open)
-            .into_iter()
-            .for_each(|session| node.note(Transition::Closed(session)));
+        for session in std::mem::take(&mut node.open).into_iter() {
+            node.note(Transition::Closed(session));
+        }
         node.lose_publisher();
         node.is_cut_off = false;
         self.announce(node);
@@ -247,7 +247,9 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<usize, String> {
             Catalog::default(),
         )
     });
-    nodes.iter_mut().for_each(|node| world.announce(node));
+    for node in nodes.iter_mut() {
+        world.announce(node);
+    }
     for step in 0..STEPS {
         let is_faulty = step < FAULTY_STEPS;
         let at = random.below(3) as usize;

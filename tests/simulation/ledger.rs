@@ -474,11 +474,10 @@ impl Ledger {
             "maxlen" => {
                 // A classic queue may deliver a publish that is then lost with its leader, and
                 // refused by the next one.
-                let is_accepted = match is_forwarded(message, stay) {
-                    true => stay.is_delivered,
-                    false => {
-                        message.is_confirmed || (stay.is_delivered && plan.kind != Kind::Classic)
-                    }
+                let is_accepted = if is_forwarded(message, stay) {
+                    stay.is_delivered
+                } else {
+                    message.is_confirmed || (stay.is_delivered && plan.kind != Kind::Classic)
                 };
                 settings.overflows_by("drop-head")
                     || (settings.overflows_by("reject-publish-dlx") && !is_accepted)
@@ -515,15 +514,14 @@ impl Ledger {
         let is_cycle = deaths
             .take_while(|(_, reason)| *reason != "rejected")
             .any(|(from, _)| from == stay.queue);
-        let may_be_repeat = match plan.remembers {
-            true => {
-                stay.death.is_none()
-                    && self
-                        .messages
-                        .get(&twin(id))
-                        .is_some_and(|twin| !twin.is_void)
-            }
-            false => plan.deduplicates && message.has_key,
+        let may_be_repeat = if plan.remembers {
+            stay.death.is_none()
+                && self
+                    .messages
+                    .get(&twin(id))
+                    .is_some_and(|twin| !twin.is_void)
+        } else {
+            plan.deduplicates && message.has_key
         };
         // A classic queue may deliver a publish that is then lost with its leader, and a duplicate
         // for the next one.

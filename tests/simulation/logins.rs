@@ -150,18 +150,19 @@ impl Backends {
         };
         let backend = BackendKind::Http;
         let subject = String::new();
-        let rights = match self.is_remote {
-            true => Rights::Remote(Remote {
+        let rights = if self.is_remote {
+            Rights::Remote(Remote {
                 backend,
                 subject,
                 password: None,
                 allows_resources: false,
                 allows_topics: false,
-            }),
-            false => Rights::Scopes(Scopes::parse(
+            })
+        } else {
+            Rights::Scopes(Scopes::parse(
                 ["configure:*/*", "write:*/*/*", "read:*/*/*"],
                 |_| None,
-            )),
+            ))
         };
         let authn = if self.has_token {
             BackendKind::OAuth2

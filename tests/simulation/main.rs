@@ -118,9 +118,9 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                     let result = simulate(seed, None, false);
                     done.fetch_add(1, Ordering::Relaxed);
                     if number("SIMULATION_MARKS").is_some() {
-                        marks::take()
-                            .iter()
-                            .for_each(|mark| println!("{seed} reaches: {mark}"));
+                        for mark in marks::take().iter() {
+                            println!("{seed} reaches: {mark}");
+                        }
                     }
                     if number("SIMULATION_DIGESTS").is_some()
                         && let Ok(summary) = &result

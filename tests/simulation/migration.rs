@@ -336,15 +336,18 @@ impl World {
             }
         };
         let holding = self.copiers[node].as_ref().map(|copier| {
-            let told = |held: &[Message], copying: &Copying| match is_early {
-                true => Copying {
-                    confirmed: Copied {
-                        count: held.len() as u64,
-                        mark: mark(held),
-                    },
-                    ..*copying
-                },
-                false => *copying,
+            let told = |held: &[Message], copying: &Copying| {
+                if is_early {
+                    Copying {
+                        confirmed: Copied {
+                            count: held.len() as u64,
+                            mark: mark(held),
+                        },
+                        ..*copying
+                    }
+                } else {
+                    *copying
+                }
             };
             let queues = copier
                 .queues

@@ -759,9 +759,9 @@ impl Mutation {
             }
             (Self::RetainsNothing, Packet::Publish(publish)) => publish.retain &= node != 1,
             (Self::KeepsRetainFlag, Packet::Subscribe { filters, .. }) => {
-                filters
-                    .iter_mut()
-                    .for_each(|(_, options)| options.retain_as_published = true);
+                for (_, options) in filters.iter_mut() {
+                    options.retain_as_published = true;
+                }
             }
             _ => {}
         }

@@ -949,9 +949,9 @@ impl World {
         for (at_us, group) in rings {
             self.at(at_us, Event::Ring(id, number, group));
         }
-        sweep_us
-            .into_iter()
-            .for_each(|at_us| self.at(at_us, Event::Tick(id, number, Target::Sweep)));
+        for at_us in sweep_us.into_iter() {
+            self.at(at_us, Event::Tick(id, number, Target::Sweep));
+        }
         self.envelopes += out.len() as u64;
         for (to, envelope) in out {
             self.counts.note(&envelope);

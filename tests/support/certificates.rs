@@ -84,9 +84,9 @@ impl Authority {
     pub fn revoke(&self, issuer: &str, labels: &[&str], file: &str) {
         let ca = format!("ca -config ca.cnf -cert {issuer}.pem -keyfile {issuer}.key");
         self.write("index", "");
-        labels
-            .iter()
-            .for_each(|label| self.openssl(&format!("{ca} -revoke {label}.pem")));
+        for label in labels.iter() {
+            self.openssl(&format!("{ca} -revoke {label}.pem"));
+        }
         self.openssl(&format!("{ca} -gencrl -out {file}"));
     }
 

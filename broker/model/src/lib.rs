@@ -5,6 +5,8 @@
 //! The `dev` profile has no link-time optimization, so small functions that other crates call for
 //! each message are `#[inline]`.
 
+#![warn(missing_docs, clippy::missing_errors_doc)]
+
 pub mod amqp10;
 mod condition;
 pub mod erlang;

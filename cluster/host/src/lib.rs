@@ -4,6 +4,8 @@
 //! All calls and files that only Linux has are used here, and nowhere else. A node and the command
 //! line both use this crate, so it depends on neither the store nor the network.
 
+#![warn(missing_docs, clippy::missing_errors_doc)]
+
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};

@@ -64,7 +64,9 @@ fn a_candidate_without_answers_asks_ever_less_often_until_there_is_news() {
     let mut world = World::new(1);
     // Counts the candidate's vote requests within `ticks` ticks, while none is answered.
     let mut asks = |news: Option<Event>, ticks: usize| {
-        news.into_iter().for_each(|news| world.event(1, news));
+        for news in news.into_iter() {
+            world.event(1, news);
+        }
         let mut asked = 0;
         for _ in 0..ticks {
             world.event(1, Event::Tick);
@@ -221,7 +223,9 @@ fn entries_needed_by_a_snapshot_in_flight_are_kept() {
         assert!(world.propose(value));
         value += 2;
         let index = world.packets.iter().position(|(_, to, _)| *to == 3);
-        index.into_iter().for_each(|index| world.receive(index));
+        for index in index.into_iter() {
+            world.receive(index);
+        }
         let on = |packet: &(NodeId, NodeId, Packet)| packet.1 != 3;
         while let Some(index) = world.packets.iter().position(on) {
             world.receive(index);

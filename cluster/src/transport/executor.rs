@@ -1,4 +1,4 @@
-//! Runs the tasks of an outgoing stream [inline](crate::inline), so that a sender's own thread
+//! Runs the tasks of an outgoing stream [inline], so that a sender's own thread
 //! writes to the socket.
 //!
 //! Each such task is also spawned on a runtime with threads of its own. The runtime polls the task

@@ -9,7 +9,7 @@
 //! in order and neither lane starves.
 //!
 //! In the bulk lane, the [`SharedParts`] of a payload are fragments of their own, for the
-//! [dictionary](super::dictionary).
+//! [dictionary].
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;

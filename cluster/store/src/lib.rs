@@ -16,6 +16,8 @@
 //!
 //! Each of these modules begins with its invariants.
 
+#![warn(missing_docs, clippy::missing_errors_doc)]
+
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::ops::Range;

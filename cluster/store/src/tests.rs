@@ -635,9 +635,9 @@ fn damage_among_the_journaled_records_hides_no_later_write() -> Result<(), Error
     );
 
     damage(&original, ".blob", |bytes| {
-        [journal_15, journal_19]
-            .iter()
-            .for_each(|at| bytes[*at..][..200].fill(0))
+        for at in [journal_15, journal_19].iter() {
+            bytes[*at..][..200].fill(0);
+        }
     });
     assert!(refusal(&original).is_damage());
     let left = LogStore::entries(&original.open_damaged(), 1, 1, 1..21, usize::MAX)?;
@@ -1000,7 +1000,9 @@ fn a_flipped_bit_in_any_file_and_a_lost_manifest_cost_no_entry() {
             let at = bytes
                 .windows(20)
                 .position(|data| small.iter().any(|small| small == data));
-            at.into_iter().for_each(|at| bytes[at] ^= 1);
+            for at in at.into_iter() {
+                bytes[at] ^= 1;
+            }
         };
         for (part, change) in [
             (".log", flip_small),

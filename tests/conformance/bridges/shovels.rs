@@ -670,9 +670,9 @@ fn what_is_published_while_a_shovel_is_down_waits_in_each_kind_of_source() {
         set_all(&from, &to, &to.remote_as("nobody:wrong@"), "terminated");
         from.publish("amq.fanout", "", &Properties::persistent(), body);
         set_all(&from, &to, &to.remote(), "running");
-        shovels
-            .iter()
-            .for_each(|(name, _)| assert_eq!(texts(&to.take(name, 1)), [body]));
+        for (name, _) in shovels.iter() {
+            assert_eq!(texts(&to.take(name, 1)), [body]);
+        }
     }
 
     api(

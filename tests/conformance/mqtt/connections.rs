@@ -140,9 +140,9 @@ fn an_empty_client_id_is_replaced_by_a_unique_one() {
             .expect("it is assigned")
     });
     assert!(!first.is_empty() && first != second);
-    clients
-        .iter_mut()
-        .for_each(|client| assert_eq!(client.ping(), 0));
+    for client in clients.iter_mut() {
+        assert_eq!(client.ping(), 0);
+    }
     assert_eq!(
         stage.connect(1, clean(&first)).granted.assigned_client_id,
         None

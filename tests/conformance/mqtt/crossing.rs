@@ -71,7 +71,7 @@ fn subscribers_get_converted_messages_of_amqp() {
             sent.forwarded = forwarded(&SINGLE, &[("n", "7")]);
             sent.message_expiry_s = message_expiry_s;
         });
-        clients.iter_mut().for_each(|client| {
+        for client in clients.iter_mut() {
             assert_eq!(
                 Publish {
                     id: 0,
@@ -79,7 +79,7 @@ fn subscribers_get_converted_messages_of_amqp() {
                 },
                 expected
             )
-        });
+        }
     };
     let mut old = stage.amqp();
     let mut properties = wire::Properties {
@@ -174,8 +174,9 @@ fn a_message_that_matches_none_of_many_filters_is_unroutable() {
     service.call(1, &durable("rest"));
     service.call(1, &bind("rest", "amq.fanout", ""));
     hub.subscribe("invoices/#", 1);
-    keys.iter()
-        .for_each(|key| service.publish(1, "amq.topic", key, &properties, key.as_bytes()));
+    for key in keys.iter() {
+        service.publish(1, "amq.topic", key, &properties, key.as_bytes());
+    }
     service.confirmed(1);
     expect(&mut hub, &[keys[0], keys[3]]);
     let rest = std::iter::from_fn(|| Some(service.get(1, "rest", true)?.0.text()));

@@ -116,24 +116,24 @@ fn a_client_id_with_a_wildcard_gets_no_topics_of_its_own() {
 fn resuming_a_session_needs_the_permissions_for_its_subscriptions() {
     let stage = Stage::new();
     let filters = ["secret/#", "$share/s/secret/#"];
-    filters.iter().for_each(|filter| {
+    for filter in filters.iter() {
         stage
             .subscriber(0, persistent(filter), filter, 1)
             .disconnect()
-    });
+    }
     stage.publisher().publish(message("secret/1", 1, "kept"));
     stage.ctl("set_topic_permissions -p NAME NAME amq.topic '' '^public'");
-    filters.iter().for_each(|id| {
+    for id in filters.iter() {
         assert_eq!(
             stage.refusal(persistent(id)),
             Some(Code::NOT_AUTHORIZED),
             "{id}"
         )
-    });
+    }
     stage.ctl("clear_topic_permissions -p NAME NAME");
-    filters
-        .iter()
-        .for_each(|id| expect(&mut stage.connect(0, persistent(id)), &["kept"]));
+    for id in filters.iter() {
+        expect(&mut stage.connect(0, persistent(id)), &["kept"]);
+    }
 }
 
 #[test]

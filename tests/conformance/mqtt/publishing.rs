@@ -149,14 +149,14 @@ fn properties_and_large_payloads_pass_unchanged_but_not_to_older_versions() {
         sent.forwarded = [&[PAYLOAD_FORMAT, 1], &rest[..]].concat().into()
     });
     stage.publisher().publish(sent.clone());
-    new.iter_mut().for_each(|client| {
+    for client in new.iter_mut() {
         assert!(
             Publish {
                 id: 0,
                 ..client.take()
             } == sent
         )
-    });
+    }
     assert!(
         Publish {
             id: 0,

@@ -228,9 +228,9 @@ fn retained_messages_keep_their_place_among_others_even_if_the_publisher_leaves_
 fn a_message_that_is_retained_after_the_suback_arrives_once() {
     let stage = Stage::new();
     let mut publisher = stage.publisher();
-    ["a/1", "a/2"]
-        .into_iter()
-        .for_each(|topic| publisher.publish(retained(message(topic, 1, topic))));
+    for topic in ["a/1", "a/2"].into_iter() {
+        publisher.publish(retained(message(topic, 1, topic)));
+    }
     // The second lookup waits behind the first one, whose messages do not fit into the window.
     let mut client = stage.subscriber(
         0,

@@ -35,9 +35,9 @@ fn a_session_keeps_its_subscriptions_and_messages_until_a_clean_start() {
         let mut new = stage.connect(0, in_version(version, clean("c")));
         assert!(!new.is_present);
         new.subscribe("end", 1);
-        ["t", "end"]
-            .into_iter()
-            .for_each(|topic| publisher.publish(message(topic, 1, topic)));
+        for topic in ["t", "end"].into_iter() {
+            publisher.publish(message(topic, 1, topic));
+        }
         expect(&mut new, &["end"]);
         new.disconnect();
         stage.await_session("c", "connected", None);
@@ -59,9 +59,9 @@ fn a_clean_start_begins_an_empty_persistent_session() {
         "new",
         1,
     );
-    ["old", "new"]
-        .into_iter()
-        .for_each(|topic| publisher.publish(message(topic, 1, topic)));
+    for topic in ["old", "new"].into_iter() {
+        publisher.publish(message(topic, 1, topic));
+    }
     expect(&mut client, &["new"]);
 }
 
@@ -215,9 +215,9 @@ fn what_was_sent_is_repeated_although_it_has_expired_and_what_was_not_is_no_repe
     let connect = asking(persistent("c"), |asked| asked.receive_max = Some(1));
     let mut client = stage.subscriber(0, connect, "t", 2);
     let mut publisher = stage.publisher();
-    ["done", "sent", "unsent"]
-        .into_iter()
-        .for_each(|payload| publisher.publish(message("t", 2, payload)));
+    for payload in ["done", "sent", "unsent"].into_iter() {
+        publisher.publish(message("t", 2, payload));
+    }
     expect(&mut client, &["done"]);
     let sent = client.receive();
     stage.await_session("c", "messages_unacknowledged", Some("2"));
@@ -275,9 +275,9 @@ fn queues_from_rabbitmq_are_a_session_whose_bindings_become_subscriptions() {
     assert!(client.is_present);
     expect(&mut client, &["before"]);
     client.call(Packet::Unsubscribe(1, vec!["t/1".to_owned()]));
-    ["t/1", "t/2", "t/39"]
-        .into_iter()
-        .for_each(|topic| publisher.publish(message(topic, 1, topic)));
+    for topic in ["t/1", "t/2", "t/39"].into_iter() {
+        publisher.publish(message(topic, 1, topic));
+    }
     expect(&mut client, &["t/2", "t/39"]);
     stage.connect(1, clean("c"));
     stage.await_no_queue(queue);
@@ -288,9 +288,9 @@ fn a_delivery_with_qos_2_is_completed_although_the_client_has_lowered_its_limits
     let stage = Stage::new();
     let mut client = stage.subscriber(0, persistent("c"), "t", 2);
     let mut publisher = stage.publisher();
-    [1, 1_000]
-        .into_iter()
-        .for_each(|len| publisher.publish(message("t", 2, "x".repeat(len))));
+    for len in [1, 1_000].into_iter() {
+        publisher.publish(message("t", 2, "x".repeat(len)));
+    }
     let [small, large] = [(); 2].map(|()| client.receive());
     client.subscribe("t", 1);
     drop(client);

@@ -107,9 +107,9 @@ fn no_local_spares_the_publisher_and_retain_as_published_keeps_the_flag() {
             },
             None,
         );
-        ["foreign", "kept"]
-            .into_iter()
-            .for_each(|topic| client.publish(retained(message(topic, 1, "own"))));
+        for topic in ["foreign", "kept"].into_iter() {
+            client.publish(retained(message(topic, 1, "own")));
+        }
         stage
             .publisher()
             .publish(retained(message("foreign", 1, "other")));
@@ -149,7 +149,9 @@ fn the_prefetch_limit_and_the_receive_maximum_bound_unacknowledged_messages() {
         // A SUBACK takes longer than the delivery of a message that is already confirmed.
         client.subscribe(&format!("unused/{window}"), 1);
         assert_eq!(client.ping(), 0);
-        held.iter().for_each(|message| client.acknowledge(message));
+        for message in held.iter() {
+            client.acknowledge(message);
+        }
         assert_eq!(client.take().payload, [window][..]);
         client.disconnect();
     }
@@ -176,9 +178,9 @@ fn refused_and_oversized_messages_become_dead_letters() {
     // The packet has 8 bytes besides its payload.
     let large = "13 characters";
     let fitting = "12 character";
-    [large, fitting]
-        .into_iter()
-        .for_each(|payload| publisher.publish(message("t", 1, payload)));
+    for payload in [large, fitting].into_iter() {
+        publisher.publish(message("t", 1, payload));
+    }
     for client in &mut clients {
         let got = client.receive();
         assert_eq!(got.payload, fitting);
@@ -218,9 +220,9 @@ fn the_members_of_a_shared_subscription_get_each_message_once() {
     // The first member's window is full, so the second gets the rest, and then what the first has
     // left behind.
     let mut two = stage.subscriber(2, in_version(V311, clean("two")), "$share/g/t/+", 1);
-    ["1", "2"]
-        .into_iter()
-        .for_each(|payload| publisher.publish(message("t/a", 1, payload)));
+    for payload in ["1", "2"].into_iter() {
+        publisher.publish(message("t/a", 1, payload));
+    }
     expect(&mut two, &["1", "2"]);
     drop(one);
     expect(&mut two, &["0"]);
@@ -257,11 +259,12 @@ fn one_packet_has_thousands_of_filters_and_each_gets_its_retained_message() {
     let mut publisher = stage.publisher();
     let topics = Vec::from_iter((0..3_000).map(|nth| format!("thing/{nth}")));
     for some in topics.chunks(1_000) {
-        some.iter()
-            .for_each(|topic| _ = publisher.post(retained(message(topic, 1, "on"))));
-        some.iter().for_each(|_| {
+        for topic in some.iter() {
+            _ = publisher.post(retained(message(topic, 1, "on")))
+        }
+        for _ in some.iter() {
             assert!(matches!(publisher.answer(), Packet::PubAck(_, code) if !code.is_error()))
-        });
+        }
     }
     for connect in sessions() {
         let mut client = stage.connect(0, connect);
@@ -307,9 +310,9 @@ fn each_of_many_filters_with_wildcards_matches_only_its_own_topics() {
         client.call(Packet::Unsubscribe(1, vec!["t/+/38".to_owned()])),
         Packet::UnsubAck(1, vec![OK])
     );
-    ["t/a/0", "t/a", "t/a/38", "t/a/39"]
-        .into_iter()
-        .for_each(|topic| publisher.publish(message(topic, 1, topic)));
+    for topic in ["t/a/0", "t/a", "t/a/38", "t/a/39"].into_iter() {
+        publisher.publish(message(topic, 1, topic));
+    }
     expect(&mut client, &["t/a/0", "t/a/39"]);
 }
 

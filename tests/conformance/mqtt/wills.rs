@@ -136,9 +136,9 @@ fn the_last_packets_count_although_their_answers_cannot_be_written() {
     for node in 0..6 {
         let mut client = stage.connect(node, with_will(persistent("c"), "never", 0));
         let filters = ["a", "b", "c"];
-        filters
-            .into_iter()
-            .for_each(|filter| client.subscribe(filter, 1));
+        for filter in filters.into_iter() {
+            client.subscribe(filter, 1);
+        }
         let mut last_words = bytes::BytesMut::new();
         let goodbye = [
             Packet::Publish(message("will", 0, "goodbye")),

@@ -79,7 +79,9 @@ fn deaths_in(headers: &Table) -> Option<(usize, Option<(usize, &str)>)> {
 impl Client {
     /// Sends requests, and waits for all their answers.
     fn request(&mut self, methods: &[Method], now_ms: u64) {
-        methods.iter().for_each(|method| self.put(1, method));
+        for method in methods.iter() {
+            self.put(1, method);
+        }
         self.enter(Phase::Preparing(methods.len()), now_ms);
     }
 
@@ -111,9 +113,9 @@ impl Client {
                 return false;
             }
             (Method::TxCommitOk {}, _) => {
-                std::mem::take(&mut self.unconfirmed)
-                    .into_values()
-                    .for_each(|id| checker.confirmed(id));
+                for id in std::mem::take(&mut self.unconfirmed).into_values() {
+                    checker.confirmed(id);
+                }
                 for (id, deaths) in self.features.committing.drain(..) {
                     checker.ledger.stay(id, deaths).is_committed |= !checker.is_doubted(self.id);
                 }

@@ -323,7 +323,9 @@ impl Client {
             if let Some((_, messages, is_confirmed @ false)) = entry {
                 *is_confirmed = true;
                 self.lasting.has_progressed = self.draining;
-                messages.iter().for_each(|(id, _)| checker.confirmed(*id));
+                for (id, _) in messages.iter() {
+                    checker.confirmed(*id);
+                }
             }
         }
         while self
@@ -440,9 +442,10 @@ impl Client {
             .iter()
             .filter(|(.., is_confirmed)| !is_confirmed)
             .count() as u64;
-        let is_done = match self.draining {
-            true => self.lasting.has_progressed || unconfirmed > 0,
-            false => self.published >= options.messages || unconfirmed >= options.window.min(100),
+        let is_done = if self.draining {
+            self.lasting.has_progressed || unconfirmed > 0
+        } else {
+            self.published >= options.messages || unconfirmed >= options.window.min(100)
         };
         for _ in 0..if is_done {
             0
@@ -470,9 +473,10 @@ impl Client {
                 .map_or(0, |(id, ..)| id + random.from(1, 2));
             self.lasting.entries.push_back((next, messages, false));
         }
-        match is_done {
-            false if unconfirmed < 10 && random.below(10) == 0 => self.resend(random),
-            _ => self.send_entries(known),
+        if !is_done && unconfirmed < 10 && random.below(10) == 0 {
+            self.resend(random)
+        } else {
+            self.send_entries(known)
         }
     }
 }

@@ -167,11 +167,12 @@ impl World {
             )));
         }
         self.pass(TICKING_MS)?;
-        match self.replicas(group).any(QueueReplica::needs_ticks) {
-            true => Err(Violation(format!(
+        if self.replicas(group).any(QueueReplica::needs_ticks) {
+            Err(Violation(format!(
                 "group {group} ticks on after its last entry"
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 }

@@ -262,9 +262,9 @@ impl World {
     /// The queues must go on. No other zone may get their majority, however long this one is away.
     fn lose_zone(&mut self) -> Result<(), Violation> {
         let first = self.faults.from(1, 3);
-        [first, first + 3]
-            .into_iter()
-            .for_each(|id| self.kill_and_hold(id));
+        for id in [first, first + 3].into_iter() {
+            self.kill_and_hold(id);
+        }
         let away_ms = *self.faults.pick(&[1_000, REPLACE_AFTER_MS + 2_000]);
         self.pass(away_ms)?;
         let confirmed = self.checker.confirmed;
@@ -278,9 +278,9 @@ impl World {
                 "the loss of a zone has moved replicas: {missing}"
             )));
         }
-        [first, first + 3]
-            .into_iter()
-            .for_each(|id| self.start_held(id));
+        for id in [first, first + 3].into_iter() {
+            self.start_held(id);
+        }
         self.wait_until("the zone is back", |world| {
             world.ready_nodes().len() == 6 && world.is_whole()
         })?;

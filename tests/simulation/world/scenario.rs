@@ -717,7 +717,9 @@ impl World {
         );
         for _ in 0..2 {
             self.pass(3_000)?;
-            [2, 3].into_iter().for_each(|id| self.crash(id, true));
+            for id in [2, 3].into_iter() {
+                self.crash(id, true);
+            }
         }
         self.pass(7_000)
     }

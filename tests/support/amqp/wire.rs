@@ -280,7 +280,9 @@ impl Wire for Value {
             Self::Text(value) => tagged(out, b'S', value),
             Self::Array(values) => {
                 let mut inner = Writer::default();
-                values.iter().for_each(|value| value.put(&mut inner));
+                for value in values.iter() {
+                    value.put(&mut inner);
+                }
                 tagged(out, b'A', &inner.finish());
             }
             Self::Timestamp(value) => tagged(out, b'T', value),

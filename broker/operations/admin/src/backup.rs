@@ -63,12 +63,13 @@ impl Admin {
         tool.row(json(&(catalog.cluster_id(), addresses)))
             .await
             .map_err(|_| tool_is_gone())?;
-        match self.directory.is_up_to_date() {
-            true => Ok(()),
-            false => Err(Failure::new(
+        if self.directory.is_up_to_date() {
+            Ok(())
+        } else {
+            Err(Failure::new(
                 Cause::Unavailable,
                 "the node is waiting for its cluster",
-            )),
+            ))
         }
     }
 

@@ -445,15 +445,16 @@ impl Admin {
     async fn part(&self, group: u64, scan: &Scan, from: BrowseFrom) -> Option<BrowsedPart> {
         let (answer_tx, answer) = oneshot::channel();
         let mailbox = self.directory.mailbox(group)?;
-        mailbox.force_send(match scan.tail {
-            true => Inbound::Tail {
+        mailbox.force_send(if scan.tail {
+            Inbound::Tail {
                 from: scan.from.unwrap_or(u64::MAX),
                 answer: answer_tx,
-            },
-            false => Inbound::Browse {
+            }
+        } else {
+            Inbound::Browse {
                 from,
                 answer: answer_tx,
-            },
+            }
         });
         tokio::time::timeout(SCAN_TIMEOUT, answer).await.ok()?.ok()
     }

@@ -57,11 +57,12 @@ impl Admin {
     /// Until a migration's switch is committed, the messages here are copies that the switch relies
     /// on.
     pub fn check_moved(&self, vhost: &str) -> Result<(), Failure> {
-        match self.view.catalog().stage(vhost).has_moved() {
-            true => Ok(()),
-            false => Err(Failure::invalid(
+        if self.view.catalog().stage(vhost).has_moved() {
+            Ok(())
+        } else {
+            Err(Failure::invalid(
                 Refusal::Migrating(vhost.into()).to_string(),
-            )),
+            ))
         }
     }
 

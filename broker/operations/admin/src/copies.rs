@@ -66,14 +66,15 @@ impl Admin {
             serde_json::from_str(answers.iter().find(|answer| answer.0 == node)?.1.first()?).ok()
         };
         Ok(
-            match copies::are_verified(&catalog, asking, verdict)
+            if copies::are_verified(&catalog, asking, verdict)
                 .map_err(|error| refusal(error.to_string()))?
             {
-                true => [json(&())]
+                [json(&())]
                     .into_iter()
                     .chain(copies.iter().map(json))
-                    .collect(),
-                false => Vec::new(),
+                    .collect()
+            } else {
+                Vec::new()
             },
         )
     }

@@ -254,9 +254,10 @@ impl Admin {
             // Each attempt compares anew, because another node may have finished the import and
             // serve operators by now.
             let attempt = || async {
-                match skip_if_unchanged && is_unchanged() {
-                    true => Ok(None),
-                    false => self.import(None, text, Some(first), false).await.map(Some),
+                if skip_if_unchanged && is_unchanged() {
+                    Ok(None)
+                } else {
+                    self.import(None, text, Some(first), false).await.map(Some)
                 }
             };
             let Some(row) = retry(path, attempt).await? else {

@@ -344,14 +344,14 @@ impl Admin {
         }
         if !before.is_empty() {
             // Another node runs these now.
-            warren_bridge::definition::bridges(catalog)
-                .iter()
-                .for_each(|bridge| drop(before.remove(&bridge.key)));
+            for bridge in warren_bridge::definition::bridges(catalog).iter() {
+                drop(before.remove(&bridge.key));
+            }
         }
         for ([_, key], mut own) in before.into_values() {
-            ["status", "reason", "error"]
-                .iter()
-                .for_each(|field| own[field] = Value::Null);
+            for field in ["status", "reason", "error"].iter() {
+                own[field] = Value::Null;
+            }
             events.publish(key, || fields(own));
         }
         now

@@ -387,12 +387,13 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
         (ready, _) if is_moving => {
             let left = diagnostics.rate_out - diagnostics.rate_in;
             #[expect(clippy::cast_precision_loss, reason = "for people to look at")]
-            let when = match left > 0.0 {
-                true => format!(
+            let when = if left > 0.0 {
+                format!(
                     "at this pace the queue is empty in {}",
                     duration(ready as f64 / left)
-                ),
-                false => "more arrive than leave".to_owned(),
+                )
+            } else {
+                "more arrive than leave".to_owned()
             };
             let severity = if left > 0.0 {
                 Severity::Info
@@ -689,12 +690,13 @@ impl Admin {
             ),
             None => delete.to_owned(),
         };
-        let quorum_loss = match queue.is_lost() {
-            true => Some(QuorumLoss {
+        let quorum_loss = if queue.is_lost() {
+            Some(QuorumLoss {
                 finding: "a forced recovery has left it no replica".to_owned(),
                 advice: format!("You can only {delete}"),
-            }),
-            false => self.quorum_loss(&nodes, replicas, last_resort),
+            })
+        } else {
+            self.quorum_loss(&nodes, replicas, last_resort)
         };
         let mut diagnostics = QueueDiagnostics {
             is_stream: queue.kind == Kind::Stream,

@@ -46,14 +46,14 @@ impl Admin {
     /// Like `replicas_of`. With `in_detail`, includes the statistics that require a scan of the
     /// queue's messages.
     pub async fn replicas(&self, groups: Vec<u64>, in_detail: bool) -> BTreeMap<u64, Vec<Replica>> {
-        let groups = match groups.is_empty() {
-            true => self
-                .view
+        let groups = if groups.is_empty() {
+            self.view
                 .catalog()
                 .all_queues()
                 .map(|queue| queue.group)
-                .collect(),
-            false => groups,
+                .collect()
+        } else {
+            groups
         };
         let mut found: BTreeMap<u64, Vec<Replica>> = BTreeMap::new();
         for part in groups.chunks(REPLICAS_PER_QUESTION) {

@@ -402,7 +402,9 @@ impl Object<'_> {
     }
 
     fn put_some(&mut self, name: &str, value: Option<impl Serialize>) {
-        value.into_iter().for_each(|value| self.put(name, value));
+        for value in value.into_iter() {
+            self.put(name, value);
+        }
     }
 
     fn put_name(&mut self, name: &str, value: Option<&String>) {

@@ -43,15 +43,14 @@ impl Admin {
         }
         let [local, online, offline] =
             ["local", "online", "offline"].map(|flag| request.is_set(flag));
-        let (replicas, partitions) = match local || online != offline || asks_leaders(columns) {
-            true => {
-                join(
-                    self.replicas(Vec::new(), asks_in_detail(columns)),
-                    self.partitions(),
-                )
-                .await
-            }
-            false => Default::default(),
+        let (replicas, partitions) = if local || online != offline || asks_leaders(columns) {
+            join(
+                self.replicas(Vec::new(), asks_in_detail(columns)),
+                self.partitions(),
+            )
+            .await
+        } else {
+            Default::default()
         };
         let mut nodes = Nodes::new(self, &partitions);
         nodes.names.extend(
@@ -62,10 +61,12 @@ impl Admin {
         let rows = catalog
             .queues(vhost)
             .map(|queue| QueueRow::new(queue, &replicas, None));
-        let rows = rows.filter(|row| match local {
-            true => row.leader == Some(self.directory.node()),
+        let rows = rows.filter(|row| {
+            if local {
+                return row.leader == Some(self.directory.node());
+            }
             // Every queue either has a leader or is offline, so both flags together select all.
-            false => online == offline || online == row.leader.is_some(),
+            online == offline || online == row.leader.is_some()
         });
         let rows = rows.map(|row| {
             // Here a replica is online only if it has answered.

@@ -25,13 +25,14 @@ pub(super) fn toml(settings: &[Setting], notes: &[Note], shows_secrets: bool) ->
         if std::mem::replace(&mut section, option.section) != option.section {
             let _ = writeln!(text, "\n[{section}]");
         }
-        let _ = match option.secret && !shows_secrets {
-            true => write!(
+        let _ = if option.secret && !shows_secrets {
+            write!(
                 text,
                 "# {} is only shown by --print-config=with-secrets",
                 option.name
-            ),
-            false => write!(text, "{} = {}", option.name, value(setting)),
+            )
+        } else {
+            write!(text, "{} = {}", option.name, value(setting))
         };
         let _ = match &setting.place {
             Place::Default => writeln!(text),

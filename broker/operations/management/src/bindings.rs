@@ -124,9 +124,10 @@ pub(super) async fn of_exchange(api: Rc<Api>, call: Call) -> Handled {
 
 /// The destination named in the path.
 fn destination(call: &Call) -> Destination {
-    match call.names.iter().any(|(key, _)| *key == "queue") {
-        true => Destination::Queue(QueueName::from(call.name("queue"))),
-        false => Destination::Exchange(ExchangeName::from(call.exchange("exchange"))),
+    if call.names.iter().any(|(key, _)| *key == "queue") {
+        Destination::Queue(QueueName::from(call.name("queue")))
+    } else {
+        Destination::Exchange(ExchangeName::from(call.exchange("exchange")))
     }
 }
 

@@ -95,7 +95,9 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
     let nodes = api.caches.node_facts.get(api.admin.node_facts());
     let (nodes, metrics) = join(nodes, api.admin.statistics::<Sums>(RowKind::Node, spans)).await;
     let mut totals = Sums::default();
-    metrics.iter().for_each(|(_, node)| totals.add(node));
+    for (_, node) in metrics.iter() {
+        totals.add(node);
+    }
     if !is_monitor(user) || only.is_some() {
         let vhosts = api.vhost_metrics(spans).await;
         totals = Sums {

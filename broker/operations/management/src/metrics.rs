@@ -354,9 +354,9 @@ impl Scrape<'_> {
             {
                 self.text.metric(name, help);
                 if self.wanted.per_object {
-                    values.iter().for_each(|(vhost, value)| {
+                    for (vhost, value) in values.iter() {
                         self.text.series(&labels(&[("vhost", vhost)]), *value)
-                    });
+                    }
                 } else {
                     self.text
                         .series("", values.iter().map(|(_, value)| *value).fold(0, combine));
@@ -525,12 +525,15 @@ impl Scrape<'_> {
             )
             .await;
         }
-        let labelled = |(queue, report): (Arc<Queue>, _)| match wanted.per_object {
-            true => (
-                labels(&[("vhost", &queue.vhost), ("queue", &queue.name)]),
-                report,
-            ),
-            false => (String::new(), report),
+        let labelled = |(queue, report): (Arc<Queue>, _)| {
+            if wanted.per_object {
+                (
+                    labels(&[("vhost", &queue.vhost), ("queue", &queue.name)]),
+                    report,
+                )
+            } else {
+                (String::new(), report)
+            }
         };
         let queues: Vec<_> = reports.into_iter().map(labelled).collect();
         self.put_or_combine(QUEUE_WAITS, &queues, u64::max).await;

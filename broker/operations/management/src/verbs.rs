@@ -174,11 +174,13 @@ pub(super) async fn put(
     listing: &str,
     body: &str,
 ) -> Handled {
-    api.check_path(&call)
-        .map_err(|_| match call.names.iter().any(|(key, _)| *key == "user") {
-            true => Response::bad_request("vhost_or_user_not_found"),
-            false => Response::missing("vhost_not_found"),
-        })?;
+    api.check_path(&call).map_err(|_| {
+        if call.names.iter().any(|(key, _)| *key == "user") {
+            Response::bad_request("vhost_or_user_not_found")
+        } else {
+            Response::missing("vhost_not_found")
+        }
+    })?;
     let is_new = api.admin.perform(call.request(listing)).await?.is_empty();
     api.admin.perform(call.request_with(verb, body)?).await?;
     Ok(Response::put(is_new))

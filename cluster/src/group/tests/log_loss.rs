@@ -244,12 +244,13 @@ fn a_new_leader_of_a_pair_does_not_rely_on_a_partner_whose_log_report_it_has_mis
         }
         while !world.packets.is_empty() {
             let (from, _, packet) = &world.packets[0];
-            match *from == lost
+            if *from == lost
                 && is_report(packet)
                 && world.core(intact).raw_node.raft.state == StateRole::Leader
             {
-                true => world.lose(0),
-                false => world.receive(0),
+                world.lose(0)
+            } else {
+                world.receive(0)
             }
             for node in [lost, intact] {
                 while !world.replicas[&node].writes.is_empty() {

@@ -102,9 +102,9 @@ fn an_entry_is_not_given_up_while_a_node_that_may_have_it_is_down() {
 fn what_no_replica_has_costs_only_itself() {
     for (index, values, lost) in [(2, 30, vec![2]), (30, 29, Vec::new())] {
         let mut world = filled(30);
-        NODES
-            .into_iter()
-            .for_each(|node| rot(&mut world, node, Record::Entry(GROUP, 0, index)));
+        for node in NODES.into_iter() {
+            rot(&mut world, node, Record::Entry(GROUP, 0, index));
+        }
         run(&mut world);
         assert!(world.agreed());
         assert_eq!(core(&mut world, 1).machine().payloads.len(), values);

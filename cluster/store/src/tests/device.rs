@@ -416,9 +416,10 @@ unsafe extern "C" fn pread(
     // SAFETY: as above.
     let buffer = unsafe { std::slice::from_raw_parts_mut(buffer, len) };
     call(file, |device| {
-        match device.is_some_and(|(device, _)| fails(device)) {
-            true => Err(Errno::IO),
-            false => rustix::io::pread(file, buffer, at).map(|(read, _)| read.len()),
+        if device.is_some_and(|(device, _)| fails(device)) {
+            Err(Errno::IO)
+        } else {
+            rustix::io::pread(file, buffer, at).map(|(read, _)| read.len())
         }
     })
 }

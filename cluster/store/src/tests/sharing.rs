@@ -182,9 +182,8 @@ fn a_body_is_salvaged_from_a_file_that_rocksdb_cannot_use_and_stays_shared() -> 
         let new = Directory::new();
         // The table with the identity also has the states.
         damage(&directory, part, |bytes| {
-            match bytes.windows(7).any(|name| name == b"rabbits") {
-                true => {}
-                false => bytes.truncate(bytes.len() - 10),
+            if !bytes.windows(7).any(|name| name == b"rabbits") {
+                bytes.truncate(bytes.len() - 10)
             }
         });
         let new = new.open()?;

@@ -117,9 +117,9 @@ impl Admin {
         });
         self.check_empty(deleted.collect()).await?;
         for phase in std::iter::once(&mut deletions).chain(plan.phases.values_mut()) {
-            phase
-                .iter_mut()
-                .for_each(|planned| planned.change = record.fence(vhost, planned.change.clone()));
+            for planned in phase.iter_mut() {
+                planned.change = record.fence(vhost, planned.change.clone());
+            }
             self.make(phase).await?;
         }
         Ok(notes)

@@ -119,7 +119,9 @@ impl World {
 
     fn import(&mut self, document: &Value, vhost: Option<&str>) -> usize {
         let changes = self.plan(document, vhost).expect("every entry does");
-        changes.iter().for_each(|change| self.apply(change));
+        for change in changes.iter() {
+            self.apply(change);
+        }
         changes.len()
     }
 }

@@ -165,11 +165,12 @@ impl Publisher {
         }
         let is_bound = events.is_bound(&catalog, CONNECTION_CLOSED);
         self.knows_connections &= !events.take_gap() && is_bound;
-        let open =
-            match sweeps && is_bound && events.settings().is_enabled && !self.knows_connections {
-                true => self.untracked_connections(&catalog).await,
-                false => Vec::new(),
-            };
+        let open = if sweeps && is_bound && events.settings().is_enabled && !self.knows_connections
+        {
+            self.untracked_connections(&catalog).await
+        } else {
+            Vec::new()
+        };
         let tracked = catalog
             .tracked_sessions(self.process)
             .take_while(|_| sweeps);

@@ -269,7 +269,9 @@ impl Shell {
                     ));
                 }
                 self.copier.iter().for_each(|(copier, _)| {
-                    takes.iter().for_each(|take| copier.take(take.clone()))
+                    for take in takes.iter() {
+                        copier.take(take.clone());
+                    }
                 });
                 Ok(())
             }

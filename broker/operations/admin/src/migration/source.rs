@@ -249,11 +249,12 @@ impl Api {
                 return Err(refused(format!("--amqp: {failure}")));
             }
         }
-        match self.source.amqp.is_empty() {
-            true => Err(refused(format!(
+        if self.source.amqp.is_empty() {
+            Err(refused(format!(
                 "the source is not reached by AMQP ({failure}); --amqp names other addresses"
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 
@@ -274,12 +275,13 @@ impl Api {
 
     /// Fails if the source's address leads to another cluster now, such as this one.
     pub(super) async fn check_identity(&self) -> Result<(), Failure> {
-        match self.cluster_id().await? == self.source.cluster_id {
-            true => Ok(()),
-            false => Err(refused(format!(
+        if self.cluster_id().await? == self.source.cluster_id {
+            Ok(())
+        } else {
+            Err(refused(format!(
                 "{} is another cluster than the migration began with",
                 shown(&self.source)
-            ))),
+            )))
         }
     }
 

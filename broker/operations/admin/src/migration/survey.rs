@@ -55,9 +55,10 @@ pub(super) fn delivery_limit(queue: &Value, source: &Source) -> Option<u64> {
         &queue["arguments"]["x-delivery-limit"],
         &queue["effective_policy_definition"]["delivery-limit"],
     ];
-    let limit = match given.iter().all(|limit| limit.is_null()) {
-        true => (!is_version_3(source)).then_some(DELIVERY_LIMIT_DEFAULT),
-        false => given.iter().filter_map(|limit| limit.as_u64()).min(),
+    let limit = if given.iter().all(|limit| limit.is_null()) {
+        (!is_version_3(source)).then_some(DELIVERY_LIMIT_DEFAULT)
+    } else {
+        given.iter().filter_map(|limit| limit.as_u64()).min()
     };
     limit.filter(|_| queue["type"] == "quorum")
 }
@@ -207,9 +208,9 @@ impl Listing {
         // A new connection has no properties yet. It counts as relayed if its user has a relayed
         // one to spare.
         let mut spare = BTreeMap::<&str, i64>::new();
-        relayed
-            .iter()
-            .for_each(|row| *spare.entry(&row.user).or_default() += 1);
+        for row in relayed.iter() {
+            *spare.entry(&row.user).or_default() += 1;
+        }
         let mut connections: Vec<&Value> = self
             .connections
             .iter()

@@ -182,9 +182,10 @@ impl<'a> Routes<'a> {
                 .flatten()
                 .filter(matches)
             {
-                match binding["destination_type"] == "queue" {
-                    true => _ = queues.insert(text(binding, "destination")),
-                    false => next.push(text(binding, "destination")),
+                if binding["destination_type"] == "queue" {
+                    queues.insert(text(binding, "destination"));
+                } else {
+                    next.push(text(binding, "destination"));
                 }
             }
         }

@@ -252,11 +252,12 @@ fn files(
     let named = variables.take("CONFIG_FILE");
     let main = named.as_ref().map(|entry| PathBuf::from(&entry.value));
     let main = main.unwrap_or_else(|| config_dir.join("rabbitmq"));
-    let mut files = match main.is_file() {
-        true => vec![main],
-        false => [".conf", ".config"]
+    let mut files = if main.is_file() {
+        vec![main]
+    } else {
+        [".conf", ".config"]
             .map(|ending| format!("{}{ending}", main.display()).into())
-            .to_vec(),
+            .to_vec()
     };
     if let Some(named) = named.filter(|_| !files.iter().any(|file| file.exists())) {
         out.warn(format!("{}: there is no file {}", named.place, named.value));
@@ -382,9 +383,9 @@ fn flatten(
     match (key, term) {
         ("loopback_users", Term::List(users)) => {
             push(key.to_owned(), "none".to_owned());
-            users
-                .iter()
-                .for_each(|user| push(format!("{key}.{}", text(user)), "true".to_owned()));
+            for user in users.iter() {
+                push(format!("{key}.{}", text(user)), "true".to_owned());
+            }
         }
         (
             "listeners.tcp"
@@ -422,8 +423,9 @@ fn flatten(
         }
         ("default_user_tags", Term::List(tags)) => {
             push(key.to_owned(), String::new());
-            tags.iter()
-                .for_each(|tag| push(format!("{key}.{}", text(tag)), "true".to_owned()));
+            for tag in tags.iter() {
+                push(format!("{key}.{}", text(tag)), "true".to_owned());
+            }
         }
         (_, Term::List(tags)) if key.starts_with("default_users.") && key.ends_with(".tags") => {
             push(

@@ -82,9 +82,9 @@ pub(super) fn translate(
     if base != usual_base && *home == Node::default().data_dir {
         theirs.extend(fs::metadata(&usual_base).map(|_| usual_base));
     }
-    theirs.iter().for_each(|theirs| {
+    for theirs in theirs.iter() {
         note_foreign_data(theirs, &data_dir, own.rabbitmq.leave_data_behind, out)
-    });
+    }
 
     let has_own_secret = !own.cluster.secret.is_empty() || own.cluster.secret_file.is_some();
     let has_secret = has_own_secret || secret(home, variables, reader, out)?;

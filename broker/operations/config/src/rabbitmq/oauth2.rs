@@ -121,9 +121,9 @@ pub(super) fn flatten(name: &str, term: &Term, push: &mut dyn FnMut(String, Stri
                 .for_each(|(nth, item)| push(format!("{key}.{nth}"), text(item)));
         }
         ("discovery_endpoint_params", _, Some(members)) => {
-            members
-                .into_iter()
-                .for_each(|(name, value)| push(format!("{key}.{name}"), text(value)));
+            for (name, value) in members.into_iter() {
+                push(format!("{key}.{name}"), text(value));
+            }
         }
         ("scope_aliases", _, Some(members)) => {
             push(key.clone(), String::new());

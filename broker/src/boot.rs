@@ -9,6 +9,9 @@
 //!
 //! Only `boot` and its files know the store and the transport; the rest of the broker gets handles
 //! for what it needs.
+//!
+//! An *incarnation* is a number that identifies one run of the node's process. A *stage* is the
+//! mode in which the process runs: serving, stopped by an operator, or leaving its cluster.
 
 use std::path::Path;
 use std::pin::Pin;
@@ -40,8 +43,9 @@ mod vanished;
 
 pub use self::data::{NewerFormat, open_replicas};
 
-/// How long systemd is kept waiting for a node that cannot serve yet. Whoever starts the nodes of a
-/// cluster one after the other must get to the next one.
+/// How long a node that cannot serve clients yet waits before it reports to systemd as ready all
+/// the same. Otherwise whoever starts the nodes of a cluster one after the other would never get to
+/// the next one.
 const SYSTEMD_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// How often a node that waits for its cluster checks why there is no quorum. Nodes that are
@@ -52,6 +56,7 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// restarts (serving, stopped or leaving), or `None` if the process should end.
 pub fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> {
     data::check_format(&config.node.data_dir)?;
+    // Complete a reset of the node's data that was begun before this start.
     warren_directory::reset::finish(&config.node.data_dir)?;
     match stage {
         Stage::Stopped { failed } => System::new().block_on(stopped::run_stopped(config, failed)),
@@ -109,6 +114,7 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
                 node.stop().await?;
                 return Err(error.into());
             }
+            // The next start reads these two numbers before it opens the store.
             keep_size_and_format_stored(&config.node.data_dir, &node.admin);
             node.serve(&config, &certificates, actions_rx, &mut shutdown)
                 .await?
@@ -120,7 +126,7 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
 
 /// What a node does when it no longer waits for its cluster.
 enum AfterStart {
-    /// The node is a member, and serves clients.
+    /// The node has joined its cluster, and serves clients.
     Serve,
     /// The node stops. The process restarts in `next_stage`, or ends if there is none.
     Stop { next_stage: Option<Stage> },
@@ -159,7 +165,7 @@ async fn report_quorum_loss(admin: Admin) {
 
 /// The node's certificates and keys.
 struct Certificates {
-    /// The TLS credentials for peer links to other nodes; `None` if peer links do not use TLS.
+    /// The TLS credentials for connections to other nodes; `None` if those do not use TLS.
     cluster: Option<Credentials>,
     /// The enabled listeners, each with its credentials if it has TLS.
     listeners: Vec<(Listener, Option<Credentials>)>,
@@ -208,8 +214,8 @@ struct ShutdownSignal {
 }
 
 impl ShutdownSignal {
-    /// Waits for a signal or an operator's command to stop, and returns what [`run`] should return.
-    /// Must not be called again after it has returned.
+    /// Waits for a signal or an operator's command to stop. Returns the stage in which the process
+    /// restarts, or `None` if it should end. Must not be called again after it has returned.
     async fn wait(&mut self) -> anyhow::Result<Option<Stage>> {
         tokio::select! {
             signal = &mut self.signal => signal.map(|()| None),

@@ -16,7 +16,8 @@ pub fn secret(cluster: &Cluster) -> Secret {
     Secret::new(cluster.shared_secret().to_owned())
 }
 
-/// The format versions of this build. For tests of rolling upgrades, it can claim the next one too.
+/// The format versions that this build supports. For tests of rolling upgrades, it can claim the
+/// next one too.
 pub fn versions() -> Versions {
     if test_switch("WARREN_TEST_NEXT_VERSION").is_some() {
         Versions::new(version::NEXT)
@@ -25,7 +26,7 @@ pub fn versions() -> Versions {
     }
 }
 
-/// How this node presents itself on its cluster port. It advertises no address.
+/// Builds the identity that this node presents on its cluster port, without an advertised address.
 pub(crate) fn identity(config: &Config, incarnation: u64, data_dir_id: u64) -> Identity {
     Identity {
         cluster: config.cluster.name.clone(),

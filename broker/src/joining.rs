@@ -8,6 +8,10 @@
 //!
 //! A node can only join with an empty data directory. Joining is idempotent, so a node that is
 //! interrupted asks again.
+//!
+//! A *seed* is another node that the configuration names. A *founder* is a node that bootstraps a
+//! cluster instead of joining one. A *blank* node is new or was reset, and is not yet a member of a
+//! cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -35,7 +39,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The stored result of joining: what the node knows about its cluster before it has the metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
-    /// The id of the data directory that joined, which is the first incarnation that used it.
+    /// The id of the data directory that joined: the incarnation number of the first process that
+    /// used it.
     pub data_dir_id: u64,
     /// Whether the node has started since it joined.
     pub begun: bool,
@@ -84,7 +89,7 @@ pub fn write(data_dir: &Path, joined: &Joined) -> anyhow::Result<()> {
     data_dir::store_json(&data_dir.join(JOINED), joined)
 }
 
-/// Stores the cluster's answer to a join request, and the data directory's id. That is
+/// Stores the cluster's answer to a join request, and the data directory's id. The id is
 /// `requested_id`, which the request has named, unless the cluster has chosen a higher one.
 pub fn store_answer(
     data_dir: &Path,
@@ -157,7 +162,8 @@ fn check_is_new(data_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Joins an existing cluster if this node is new and should do so. Returns the result of joining,
-/// which may be stored from an earlier start, or `None` if the node is a founder of its cluster.
+/// which may be stored from an earlier start, or `None` if the node bootstraps its cluster or has
+/// done so.
 ///
 /// With the option `cluster.join`, waits until a seed admits the node.
 pub async fn join_if_new(

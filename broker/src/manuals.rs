@@ -29,7 +29,8 @@ pub fn write(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// One page with all commands, as rabbitmqctl has, instead of a page for each.
+/// Renders the manual of `program` as one page with all commands, as rabbitmqctl has, instead of a
+/// page for each.
 fn manual(program: &Command) -> io::Result<Vec<u8>> {
     let mut page = Vec::new();
     let whole = clap_mangen::Man::new(program.clone());

@@ -1,7 +1,8 @@
-//! What reaches the node's process from outside: signals, and the switches of tests.
+//! What reaches the node's process from outside: signals, and environment variables with which
+//! tests inject faults.
 
-/// The value of a variable with which tests make a node misbehave. A release build has no such
-/// switches.
+/// The value of an environment variable with which tests make a node misbehave. Always `None` in a
+/// release build.
 pub(crate) fn test_switch(variable: &str) -> Option<String> {
     if cfg!(debug_assertions) {
         std::env::var(variable).ok()

@@ -1,4 +1,4 @@
-//! The list of protocols. Nothing else in the program names one.
+//! The list of client protocols. No other code in the executable names a particular protocol.
 
 use std::sync::LazyLock;
 
@@ -31,8 +31,8 @@ pub(crate) static ON_AMQP_PORTS: LazyLock<Vec<Offer>> = LazyLock::new(|| {
         .collect()
 });
 
-/// Makes the protocols' options, commands, routes and metrics known. The program must do this
-/// first.
+/// Registers the protocols' configuration options, commands, HTTP routes and metrics. `main` must
+/// call this first.
 pub fn register() {
     let mut config_sections = Vec::new();
     for protocol in ALL {
@@ -62,8 +62,8 @@ pub(crate) fn kinds() -> Kinds {
     Kinds(machines.into())
 }
 
-/// Fails if the cluster has a protocol's store, such as an MQTT store, that this build cannot run.
-/// The node would count as one of its replicas, and never vote.
+/// Fails if the cluster has a protocol's hidden queue, such as an MQTT store, whose state machine
+/// this build lacks. The node would count as one of that queue's replicas, and never vote.
 pub(crate) fn check_stores(catalog: &Catalog) -> Result<(), warren_config::Error> {
     let kinds = kinds();
     let queues = catalog.all_queues();

@@ -26,8 +26,8 @@ pub fn begin(config: &Config) {
     }
 }
 
-/// Announces that clients are served. Testcontainers and other scripts wait for these lines, so
-/// they are RabbitMQ's.
+/// Announces that clients are served, in the log and to systemd. The log lines copy RabbitMQ's,
+/// because Testcontainers and other scripts wait for them.
 pub(crate) fn complete(config: &Config) {
     if config.rabbitmq.config_dir.is_some() {
         for address in &config.amqp.listen {

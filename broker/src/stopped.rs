@@ -17,7 +17,7 @@ use crate::joining;
 use crate::process::terminated;
 use crate::recovery::OpenReplicas;
 
-/// What the process does once it has answered a call.
+/// What the process does once it has answered an operator's request.
 enum AfterCall {
     StayStopped,
     Exit,
@@ -28,11 +28,11 @@ enum AfterCall {
 pub(crate) struct StoppedNode {
     pub(crate) config: Config,
     pub(crate) tls: Option<Credentials>,
-    /// The store is opened for each call that needs it, because a reset deletes it and a forced
-    /// recovery locks it.
+    /// Opens the node's store. It is opened anew for each request that needs it, because a reset
+    /// deletes it and a forced recovery locks it.
     pub(crate) open_replicas: OpenReplicas,
-    /// Why the last operator command failed. The next retry by the command-line tool takes this
-    /// reason.
+    /// Why the last operator command failed. The command-line tool gets this reason as the answer
+    /// to its next retry.
     pub(crate) failed: Option<String>,
 }
 
@@ -62,7 +62,7 @@ impl StoppedNode {
         }
     }
 
-    /// Answers an operator's call to a node that no cluster has admitted yet.
+    /// Answers an operator's request to a node that no cluster has admitted yet.
     pub(crate) async fn answer_while_joining(&self, call: &str, answer: AdminAnswer) {
         let waiting_text = format!(
             "{} is waiting to join a cluster: see its log",
@@ -76,7 +76,8 @@ impl StoppedNode {
         send_rows(rows, answer).await;
     }
 
-    /// Carries out an operator's call. Sets `after_call` if the call ends the stopped stage.
+    /// Carries out an operator's request. Sets `after_call` if the process should then exit or
+    /// restart.
     async fn answer(&mut self, call: &str, after_call: &mut AfterCall) -> Rows {
         let request = Request::decode(call)?;
         let node = &self.config.node;
@@ -141,8 +142,9 @@ impl StoppedNode {
         Ok(vec![json!(member).to_string()])
     }
 
-    /// Has the process restart in `stage`, and answers with the temporary failure `text`, so that
-    /// the tool retries. If the previous attempt failed, the retry gets the reason instead.
+    /// Makes the process restart in `stage`, and answers with the temporary failure `text`, so that
+    /// the command-line tool retries. If the previous restart failed, answers with the reason for
+    /// that instead, and does not restart.
     fn restart_in(&mut self, stage: Stage, text: &str, after_call: &mut AfterCall) -> Rows {
         if let Some(reason) = self.failed.take() {
             return Err(Failure::refused(reason));
@@ -219,7 +221,7 @@ impl StoppedNode {
     }
 }
 
-/// Converts an error, with all its causes, into the answer to an operator's call.
+/// Converts an error, with all its causes, into the answer to an operator's request.
 fn failure(error: anyhow::Error) -> Failure {
     Failure::new(Cause::Failed, format!("{error:#}"))
 }

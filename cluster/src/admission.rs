@@ -11,6 +11,9 @@
 //! In a wave of honest clients, logins can take longer than the grace period. So each login that
 //! succeeds protects the connections that have waited about as long as it has. This does not apply
 //! to an address that holds many slots and has had no successful login.
+//!
+//! Each unauthenticated connection takes one of a fixed number of *slots*. To *evict* a connection
+//! is to close it, in order to free its slot. A *source* is an IPv4 address or an IPv6 /64 network.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -24,10 +27,10 @@ use tokio::time::{Instant, timeout};
 
 /// How long a new connection is safe from eviction.
 const GRACE: Duration = Duration::from_secs(1);
-/// A flood is over when no connection was evicted for this long.
+/// A flood of unauthenticated connections counts as over when none was evicted for this long.
 const FLOOD_ENDS_AFTER: Duration = Duration::from_secs(3);
-/// An address is suspected of flooding if it has had no successful login, and holds more slots than
-/// their total divided by this number.
+/// An address is suspected of flooding if it has had no successful login, and has more
+/// unauthenticated connections than the limit for all addresses divided by this number.
 const FLOOD_SHARE_DIVISOR: usize = 64;
 /// How often a waiting connection tries to evict another one.
 const EVICTION_RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -44,7 +47,8 @@ pub struct Admission {
     state: Arc<Mutex<State>>,
 }
 
-/// The connections that can be evicted, and what decides whether one is.
+/// The unauthenticated connections, and the recent logins and evictions that decide whether one of
+/// them may be evicted.
 #[derive(Debug, Default)]
 struct State {
     /// The number for the next connection. Numbers give the order of arrival.
@@ -63,7 +67,8 @@ struct State {
 struct Source {
     /// The connections by their number, and thus in the order of arrival.
     connections: BTreeMap<u64, Connection>,
-    /// Whether another connection from this address has logged in meanwhile.
+    /// Whether a connection from this address has logged in since the address last had no
+    /// unauthenticated connections.
     has_logged_in: bool,
 }
 
@@ -91,8 +96,8 @@ struct EvictionCandidate {
     source_has_logged_in: bool,
 }
 
-/// Counts a connection as unauthenticated. Its owner drops it after the authentication, or with the
-/// socket.
+/// Counts a connection as unauthenticated for as long as it exists. The connection's task drops the
+/// ticket after the authentication, or with the socket.
 #[derive(Debug)]
 pub struct Ticket {
     admission: Admission,
@@ -224,8 +229,8 @@ impl State {
             .max_by_key(|candidate| (candidate.source_connection_count, Reverse(candidate.number)))
     }
 
-    /// Whether the candidate may wait on, because recent logins have taken about as long, and its
-    /// address is not suspected of flooding.
+    /// Whether the connection `candidate` is safe from eviction, because recent successful logins
+    /// have taken about as long as it has waited, and its address is not suspected of flooding.
     fn is_protected_by_logins(
         &self,
         candidate: &EvictionCandidate,

@@ -15,13 +15,13 @@
 //!
 //! Each node judges only its own disk, and tells its peers. The reports travel over the peer links,
 //! because a change of the metadata would need the disk. While all nodes are well, nothing is sent.
-//! Otherwise all nodes report at each tick, and an idle node probes its disk, so that no comparison
-//! rests on old times.
+//! Otherwise all nodes report at each tick, and an idle node makes a test write, so that no
+//! comparison rests on old write times.
 //!
-//! The verdict decides only who leads. Nothing that is promised depends on it: votes and
-//! acknowledgements always wait for their sync.
+//! Whether a disk is sick decides only which nodes lead. No safety guarantee depends on it: votes
+//! and acknowledgements always wait for their sync.
 //!
-//! This is a core: it has no clock, and counts the ticks that its shell gives it.
+//! This module does no IO and has no clock. It counts the ticks that its caller gives it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -34,31 +34,34 @@ use crate::NodeId;
 mod tests;
 mod write_times;
 
-/// The interval at which the shell calls [`DiskHealth::tick`].
+/// The interval at which [`DiskHealth::tick`] must be called.
 pub const TICK_MS: u64 = 100;
 /// A write that takes less than this is never slow, however quick the other disks are. Healthy
 /// network volumes take up to half of this.
 const SLOW_MS_MIN: u64 = 20;
-/// A write is slow if it takes this many times as long as the slowest recent write of a majority.
+/// A write is slow if it takes this many times as long as the slowest recent write on the disks of
+/// a majority of the nodes.
 const SLOW_FACTOR: u64 = 4;
 /// When slow writes have lasted this long, the node begins to compare its disk with the others.
 const SUSPECT_MS: u64 = 3 * TICK_MS;
-/// When slow writes have lasted this long, the disk is sick. With the leader transfer that follows,
-/// clients wait for a hung disk little longer than for a silent node.
+/// When slow writes have lasted this long, the disk counts as sick, and its node hands over its
+/// leaderships. Including that transfer, clients wait little longer for a hung disk than for a node
+/// that stops answering.
 const SICK_MS: u64 = 1_500;
-/// The shortest probation: the time for which a sick disk's writes must be quick before it is well.
-/// Each relapse doubles the probation.
+/// The shortest probation: the time for which a sick (hung or slow) disk's writes must be quick
+/// before it counts as healthy again. Each relapse doubles the probation.
 const PROBATION_MS_MIN: u64 = 10_000;
-/// The longest probation. A disk that has been well for twice as long begins with the shortest one
-/// again.
+/// The longest time for which a sick disk's writes must be quick before it counts as healthy again
+/// (its probation). A disk that has been healthy for twice as long begins with the shortest
+/// probation again.
 const PROBATION_MS_MAX: u64 = 32 * PROBATION_MS_MIN;
-/// The number of quick ticks that one slow tick undoes during the probation. A disk near the limit
-/// thus keeps its state.
+/// While a sick disk has to prove that it is quick again, one tick with slow writes cancels this
+/// many ticks with quick ones. So a disk near the limit does not flap between the states.
 const SETBACK_TICKS: u64 = 4;
 /// The number of ticks for which a write or a peer's report counts as recent.
 const RECENT_TICKS: usize = 10;
 
-/// The measurements that show a disk to be sick.
+/// The write times that show a disk to be sick: hung, or far slower than the disks of most nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sickness {
     /// The time of the slowest write in the last second, including the one that is running.
@@ -68,7 +71,8 @@ pub struct Sickness {
 }
 
 impl Sickness {
-    /// Whether the latest writes were quick, so that only the probation keeps the disk sick.
+    /// Whether the disk's latest writes were quick, so that it only counts as sick until they have
+    /// been quick for long enough.
     pub fn is_recovering(self) -> bool {
         self.write_ms < slow_threshold_ms(self.majority_ms)
     }
@@ -83,7 +87,7 @@ pub struct Cluster<'a> {
     pub reachable: &'a [NodeId],
 }
 
-/// What the shell must do after a tick.
+/// What the caller of `DiskHealth::tick` must do: send a report, or make a test write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Actions {
     /// A report to send to all reachable peers.
@@ -97,17 +101,18 @@ pub struct Actions {
 pub struct DiskHealth {
     this_node: NodeId,
     state: State,
-    /// The length of the present probation, or of the last one. 0 if there has been none for a long
-    /// time.
+    /// How long this disk's writes must be quick for it to count as healthy again, as set when it
+    /// last became sick. 0 if it has not been sick for a long time.
     probation_ms: u64,
     /// The slowest write of each recent tick, oldest first. `None` for a tick without a write.
     recent_writes_ms: VecDeque<Option<u64>>,
-    /// The latest report of each reachable peer. A verdict in it stands until the peer withdraws
-    /// it, because a hung disk may also block the thread that reports.
+    /// The latest report of each reachable peer. A peer that has reported a sick disk counts as
+    /// sick until it reports otherwise, because a hung disk may also block the thread that reports.
     peers: BTreeMap<NodeId, PeerReport>,
 }
 
-/// The verdict on this node's disk. A suspect disk is still `Well`.
+/// Whether this node's disk counts as healthy or as sick (hung or very slow). A disk that is only
+/// suspected of being slow is still `Well`.
 #[derive(Clone, Copy, Debug)]
 enum State {
     Well {
@@ -117,16 +122,17 @@ enum State {
         well_ms: u64,
     },
     Sick {
-        /// What is left of the probation.
+        /// For how much longer the writes must be quick before the disk counts as healthy again.
         probation_left_ms: u64,
-        /// The last known time of a majority's writes. It is kept so that a peer that goes away
-        /// does not change the verdict.
+        /// The last known time within which the disks of a majority finish their writes. It is kept
+        /// so that a peer that goes away does not change the state.
         majority_ms: u64,
     },
 }
 
 impl State {
-    /// The state at the start, and after a probation.
+    /// The state of a healthy disk without any history: at the node's start, and when a sick disk
+    /// has recovered.
     const NEWLY_WELL: Self = Self::Well {
         slow_ms: 0,
         well_ms: 0,
@@ -176,7 +182,7 @@ impl DiskHealth {
         self.peers.insert(from, peer_report);
     }
 
-    /// Returns the nodes whose disks are sick, which may include this one.
+    /// Returns the nodes whose disks are sick (hung or very slow), which may include this one.
     pub fn sick_nodes(&self) -> BTreeMap<NodeId, Sickness> {
         let mut sick_nodes = BTreeMap::new();
         for (node, PeerReport { report, .. }) in &self.peers {
@@ -286,8 +292,9 @@ impl DiskHealth {
         is_suspect_or_sick || has_sick_peer
     }
 
-    /// Advances the verdict by one tick. `reported_majority_ms` is the time of a majority's writes,
-    /// if enough peers have reported theirs lately.
+    /// Advances the state of this node's disk, healthy or sick, by one tick. `reported_majority_ms`
+    /// is the time within which a majority finishes its writes, if enough peers have reported
+    /// theirs lately.
     fn update_state(&mut self, sample: Sample, reported_majority_ms: Option<u64>) {
         self.state = match self.state {
             State::Well { slow_ms, well_ms } => {
@@ -303,8 +310,9 @@ impl DiskHealth {
         };
     }
 
-    /// Returns the next state of a disk that is well: sick once slow writes have lasted
-    /// [`SICK_MS`]. Also sets the length of the probation. `well_ms` includes this tick.
+    /// Returns the next state of a healthy disk: sick once slow writes have lasted [`SICK_MS`]. In
+    /// that case also sets how long its writes must be quick for it to recover. `well_ms` includes
+    /// this tick.
     fn tick_while_well(
         &mut self,
         sample: Sample,
@@ -339,8 +347,8 @@ impl DiskHealth {
         }
     }
 
-    /// Returns the next state of a disk that is sick: well once quick writes have used up its
-    /// probation.
+    /// Returns the next state of a sick disk: healthy once its writes have been quick for the
+    /// remaining `probation_left_ms`.
     fn tick_while_sick(&self, sample: Sample, majority_ms: u64, probation_left_ms: u64) -> State {
         let probation_left_ms = match judge_writes(sample, majority_ms) {
             Finding::Slow { .. } => {
@@ -360,8 +368,9 @@ impl DiskHealth {
     }
 }
 
-/// Compares the *quickest* write of a tick with the *slowest* recent one of a majority, so that
-/// neither a busy machine nor a single outlier makes a disk look sick.
+/// Decides whether the writes in one tick's `sample` were slow. Compares the *quickest* of them
+/// with `majority_ms`, the *slowest* recent write of a majority of the nodes. So neither a busy
+/// machine nor a single outlier makes a disk look sick.
 fn judge_writes(sample: Sample, majority_ms: u64) -> Finding {
     let threshold_ms = slow_threshold_ms(majority_ms);
     if let Some(quickest_ms) = sample.quickest_ms {

@@ -14,6 +14,18 @@
 //!
 //! A group does not tick while it is idle. Failures are detected per node, not per group, and
 //! arrive as [`Event::PeerDown`]. A group that stays idle is replaced by a [`DormantGroup`].
+//!
+//! Terms used in this module and its submodules:
+//!
+//! A *replica* is one node's member of the group, and the *machine* is its replicated state
+//! machine. The replica's *owner* is the code that drives it, usually an actor. The *shell* carries
+//! out the replica's IO. A *poll* is a call of `GroupCore::poll`, which collects the pending
+//! effects. A *tick* is 100 ms.
+//!
+//! An applied entry is *live* while the machine still needs its payload, for example for a message
+//! that is still queued. After that it is *freed*. The *replica state* is the record that is stored
+//! beside the log, with the term, the vote and the snapshot's position. A disk is *sick* if it
+//! hangs, or is far slower than those of most nodes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -87,24 +99,26 @@ mod validation;
 /// leader transfer then.
 const ELECTION_TICKS: usize = 10;
 
-/// A leader stays active until this many ticks have found everything replicated.
+/// A leader keeps asking for ticks until this many ticks have found its whole log replicated. Then
+/// it becomes idle.
 const ACTIVE_TICKS: u32 = 1;
 
-/// After a read from the disk, a replica stays active for this many ticks, and so keeps what it has
-/// read ahead.
+/// After a read from the disk, a replica stays active for this many ticks. That keeps the entries
+/// that it has read ahead in memory, because the caches of an idle replica are freed.
 pub const READING_TICKS: u32 = 3;
 
-/// The largest snapshot of a replica that is [quick](GroupCore::is_quick). At this limit and the
-/// next, no event takes more than milliseconds.
+/// The largest snapshot with which a replica counts as [quick](GroupCore::is_quick). Within this
+/// limit and `QUICK_ENTRIES_MAX`, no event takes more than milliseconds.
 const QUICK_SNAPSHOT_BYTES_MAX: u64 = 64 << 10;
 
-/// The most unapplied entries of a replica that is [quick](GroupCore::is_quick).
+/// The most unapplied entries with which a replica counts as [quick](GroupCore::is_quick), that is,
+/// sure to handle an ordinary event in little time.
 const QUICK_ENTRIES_MAX: u64 = 8;
 
 /// One replica of one Raft group: raft-rs, the log and the state machine `M`, without any IO.
 ///
-/// The owner passes events to [`GroupCore::handle`], and collects the effects with
-/// [`GroupCore::poll`].
+/// The code that drives the replica (its *owner*) passes events to [`GroupCore::handle`], and
+/// collects the effects with [`GroupCore::poll`].
 pub struct GroupCore<M: Machine> {
     group: GroupId,
     /// The node that this replica is on.
@@ -113,7 +127,7 @@ pub struct GroupCore<M: Machine> {
     /// raft-rs, whose storage is this replica's log.
     raw_node: RawNode<LogView>,
     role: Role,
-    /// What the last [`Effect::Role`] has told the owner.
+    /// The role, term and leader in the last [`Effect::Role`] that this replica has emitted.
     reported_role: Option<ReportedRole>,
     /// An error that ends this replica, and that the next [`GroupCore::poll`] returns.
     fatal_error: Option<Error>,
@@ -140,7 +154,7 @@ pub struct GroupCore<M: Machine> {
     members: Vec<NodeId>,
     /// The learners, in no fixed order.
     learners: Vec<NodeId>,
-    /// An upper bound for the index of the last applied membership change.
+    /// An upper bound for the log index of the last applied membership change.
     last_change_index: u64,
     /// The entry with which a leader finds out whether the last membership change is durable.
     durability_probe: Option<DurabilityProbe>,
@@ -150,17 +164,20 @@ pub struct GroupCore<M: Machine> {
     must_announce_step_down: bool,
     /// The peers whose nodes are not reachable.
     unreachable: Vec<NodeId>,
+    /// Which nodes have a hung or very slow disk, and for how long this leader should have stepped
+    /// down for that reason.
     sickness: sickness::Sickness,
 
     // Writing the log.
     /// Raft messages that may be sent only after a write is persisted, oldest first.
     messages_after_write: VecDeque<WaitingMessages>,
-    /// The writes of raft-rs that the writer has not reported as persisted, oldest first.
+    /// The log writes that raft-rs has caused, and that the log writer has not reported as
+    /// persisted, oldest first.
     writes_in_flight: VecDeque<WriteInFlight>,
     /// The size of the payloads that were proposed in this term and are not applied yet.
     uncommitted_bytes: u64,
-    /// How many appends have followed the one that began the last term in the log. If that term
-    /// began before this replica was opened, this is an upper bound.
+    /// How many appends have followed the one that wrote the first entry of the log's last term. If
+    /// that term began before this replica was opened, this is an upper bound.
     appends_in_term: u64,
     /// Whether the commit index may be ahead of the stored one.
     has_unstored_commit: bool,
@@ -170,31 +187,37 @@ pub struct GroupCore<M: Machine> {
     snapshot_bytes: u64,
     /// The size of the applied entries after the stored snapshot.
     log_bytes_since_snapshot: u64,
-    /// The space that the next poll must free, because the owner has called [`GroupCore::reclaim`].
+    /// Which entries the next poll must remove from the log, after a call of
+    /// [`GroupCore::reclaim`].
     reclaim: Option<Reclaim>,
+    /// The bookkeeping for entries that are only kept so that other members can catch up from the
+    /// log.
     spare: spare::SpareEntries,
     /// For each peer with an unacknowledged snapshot, the snapshot's index.
     snapshots_in_flight: BTreeMap<NodeId, u64>,
-    /// The index after which some member needs the log, as the leader's last append said.
+    /// On a follower: the log index after which the slowest member still needs entries, according
+    /// to the leader's last append.
     log_needed_after: u64,
     /// The index up to which all members have the log, as the leader's last heartbeat said.
     replicated_index: u64,
     /// A peer's snapshot that was received but is not installed yet.
     staged_snapshot: Option<StagedSnapshot>,
-    /// The latest snapshot that did not fit beside this replica's log: see [`discard`].
+    /// The latest incoming snapshot that did not fit on the disk beside this replica's log: see
+    /// [`discard`].
     oversized_snapshot: Option<discard::OversizedSnapshot>,
-    /// The entries that stopped being live in the last poll that applied entries. The next such
-    /// poll removes those that are compacted.
+    /// The indexes of the entries that the machine stopped needing in the last poll that applied
+    /// entries. The next such poll deletes those that lie in the compacted part of the log.
     freed: Vec<u64>,
     /// Whether `freed` is from an earlier poll, so that no pending effect reads those entries.
     may_remove_freed: bool,
 
     // Timers and elections.
-    /// Ticks left in which a leader keeps ticking.
+    /// The ticks left until this leader becomes idle and needs no more ticks.
     active_ticks: u32,
     heartbeats: Heartbeats,
     /// The last index of a leader's log at its last tick.
     last_index_at_tick: u64,
+    /// The ReadIndex requests with which this leader checks that it still leads, and their answers.
     confirmations: confirmation::Confirmations,
     /// After a vote request: the ticks left until this follower forgets its leader, unless it hears
     /// from the leader.
@@ -217,10 +240,13 @@ pub struct GroupCore<M: Machine> {
     damage: Option<Box<log::Error>>,
     /// The repair in progress. While there is one, the replica takes no part in Raft.
     repair: Option<Box<repair::Repair>>,
+    /// The requests and answers that this replica exchanges with its peers outside of Raft, mainly
+    /// for repairs.
     peer_queries: repair::PeerQueries,
 }
 
-/// A role as it was reported to the owner. A change of any field is reported again.
+/// The role, term and leader that the replica has last reported in an `Effect::Role`. A change of
+/// any field is reported again.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct ReportedRole {
     role: Role,
@@ -234,8 +260,8 @@ impl<M: Machine> GroupCore<M> {
         &self.machine
     }
 
-    /// Write access to what the machine keeps for this replica alone. Only entries may change its
-    /// replicated state.
+    /// Mutable access to the state machine, for its local data that is not replicated. Only log
+    /// entries may change its replicated state.
     pub fn machine_mut(&mut self) -> &mut M {
         &mut self.machine
     }
@@ -307,7 +333,7 @@ impl<M: Machine> GroupCore<M> {
         is_majority(reachable.count(), self.members.len())
     }
 
-    /// Whether the replica has a timer running, so that the owner must send it [`Event::Tick`].
+    /// Whether the replica has a timer running, so that the caller must send it [`Event::Tick`].
     pub fn is_active(&self) -> bool {
         self.is_waiting_to_campaign()
             || self.leader_expiry_ticks.is_some()
@@ -322,8 +348,9 @@ impl<M: Machine> GroupCore<M> {
         self.is_active() && !is_idle_leader
     }
 
-    /// Whether a [routine](is_routine) message or a completed write is sure to take little time:
-    /// the machine is small, and has few entries to apply, which are in memory.
+    /// Whether this replica is sure to handle a [routine](is_routine) Raft message or a completed
+    /// write in little time. That holds if the state machine is small, the few unapplied entries
+    /// are in memory, and the log is neither lost nor damaged.
     pub fn is_quick(&self) -> bool {
         self.snapshot_bytes <= QUICK_SNAPSHOT_BYTES_MAX
             && self.in_flight() <= QUICK_ENTRIES_MAX
@@ -341,21 +368,22 @@ impl<M: Machine> GroupCore<M> {
     /// Returns true if [`GroupCore::payload`] can now return the entry, or an error, without
     /// waiting for the disk. Otherwise the caller asks again after each [`Event::Fetched`].
     pub fn fetch(&mut self, index: u64) -> bool {
-        // The owner reads nothing during a repair, which replaces entries.
+        // During a repair, which replaces entries, the caller reads no payloads anyway.
         if self.is_repairing() {
             return true;
         }
         self.raw_node.mut_store().fetch(index)
     }
 
-    /// The read that the shell must submit to the reader threads, if one is due.
+    /// Returns the next read of log entries, if one is due. The caller must submit it to the reader
+    /// threads.
     pub fn next_read(&mut self) -> Option<log::reader::Read> {
         self.raw_node.mut_store().next_read()
     }
 
-    /// Reads the payload of an entry that is live or recent. Returns `None` if the entry is empty,
-    /// removed or known to be lost. Waits for the disk, unless [`GroupCore::fetch`] has just
-    /// returned true.
+    /// Reads the payload of the log entry at `index`, which is either recent or still needed by the
+    /// state machine (*live*). Returns `None` if the entry is empty, removed or known to be lost.
+    /// Waits for the disk, unless [`GroupCore::fetch`] has just returned true.
     ///
     /// # Errors
     /// Fails if the entry cannot be read, or if a leader lacks a live entry. If the error can be
@@ -363,8 +391,8 @@ impl<M: Machine> GroupCore<M> {
     /// back as [`Event::Damaged`].
     pub fn payload(&mut self, index: u64) -> Result<Option<Payload>, Error> {
         let Some(entry) = self.raw_node.mut_store().entry(index)? else {
-            // Any other role may be applying its log again, and have removed the entry when it did
-            // so the first time.
+            // A missing entry is an error only on a leader. Any other replica may be applying its
+            // log again after a restart, and may have removed the entry before that restart.
             let is_needed = self.role == Role::Leader && self.machine.is_live(index);
             if is_needed && !self.is_known_lost(index) {
                 let group = self.group;
@@ -383,8 +411,9 @@ impl<M: Machine> GroupCore<M> {
         }))
     }
 
-    /// Proposes one entry whose payload is the concatenation of `parts`, stamped with the agreed
-    /// version and the group's time. `now_ms` is this node's clock.
+    /// Proposes one entry whose payload is the concatenation of `parts`. The entry gets the
+    /// cluster's agreed format version, and a timestamp from the group's clock. `now_ms` is this
+    /// node's clock.
     ///
     /// # Errors
     /// Refuses the proposal if this replica is not the leader, if too many bytes are uncommitted,
@@ -417,8 +446,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Reads the entries that this leader has proposed and not applied, as the machine will get
-    /// them. Must follow a poll.
+    /// Reads the entries that this leader has proposed and not applied yet, each as the metadata
+    /// and the payload that the state machine will get. Call this only after `GroupCore::poll`.
     ///
     /// # Errors
     /// Fails if an entry cannot be read from the store.
@@ -442,21 +471,22 @@ impl<M: Machine> GroupCore<M> {
         Ok(unapplied)
     }
 
-    /// Converts the group time `time_ms` to a time on this node's clock, which now shows `now_ms`.
-    /// Valid as long as this replica is the leader.
+    /// Converts `time_ms` from the group's clock, which stamps the log entries, to this node's
+    /// clock, which now shows `now_ms`. The result is valid as long as this replica is the leader.
     pub fn local_time_ms(&mut self, time_ms: u64, now_ms: u64) -> u64 {
         self.read_clock(now_ms).local_time_ms(time_ms)
     }
 
-    /// How far the group's time is behind the time that the nodes agree on; `None` while they agree
-    /// on none. The machine's [stamp](Machine::stamp) must record this lag for each entry, or the
-    /// next leader makes the group's time jump.
+    /// How far the group's clock, which stamps the log entries, is behind the time that most nodes
+    /// agree on; `None` while they agree on none. The machine's [stamp](Machine::stamp) must record
+    /// this lag for each entry, or the next leader makes the group's clock jump.
     pub fn clock_lag_ms(&mut self, now_ms: u64) -> Option<u64> {
         let clock = self.read_clock(now_ms);
         clock.lag_ms(self.options.clock_offset.get())
     }
 
-    /// How far the agreed time has jumped forward since the last entry. 0 if the log is empty.
+    /// How far the time that the nodes agree on has jumped forward since the last log entry was
+    /// stamped. The log does not record that jump yet. 0 if the log is empty.
     pub fn unlogged_correction_ms(&self) -> u64 {
         if self.last_time_ms == 0 {
             return 0;
@@ -466,16 +496,17 @@ impl<M: Machine> GroupCore<M> {
         self.options.clock_offset.corrected_ms(agreed_ms) - agreed_ms
     }
 
-    /// The milliseconds to add to the group's time to get the agreed time. Negative if the group's
-    /// time is ahead, and `None` while the nodes agree on no time.
+    /// The milliseconds to add to an entry timestamp of this group to get the time that most nodes
+    /// agree on. Negative if the group's clock is ahead, and `None` while the nodes agree on no
+    /// time.
     pub fn to_agreed_time_ms(&mut self, now_ms: u64) -> Option<i64> {
         let clock = self.read_clock(now_ms);
         let lag_ms = clock.lag_ms(self.options.clock_offset.get())?.cast_signed();
         Some(lag_ms.saturating_sub_unsigned(clock.ahead_ms()))
     }
 
-    /// Lets the group's time jump forward to the agreed time. The caller must make sure that the
-    /// machine has no deadline that the jump would bring forward.
+    /// Lets the group's clock jump forward to the time that most nodes agree on. The caller must
+    /// make sure that the state machine has no deadline that the jump would make expire early.
     ///
     /// # Panics
     /// If the log has entries that are not applied.
@@ -540,8 +571,8 @@ impl<M: Machine> GroupCore<M> {
         &self.raw_node.store().state
     }
 
-    /// Write access to the replica state. A change reaches the disk with the next
-    /// [`GroupCore::state_write`].
+    /// Mutable access to the replica state that is stored beside the log. A change reaches the disk
+    /// with the next [`GroupCore::state_write`].
     fn state_mut(&mut self) -> &mut ReplicaState {
         &mut self.raw_node.mut_store().state
     }
@@ -600,7 +631,8 @@ impl<M: Machine> GroupCore<M> {
         self.may_have_lost_log() || self.is_repairing() || self.damage.is_some()
     }
 
-    /// Whether this replica is a leader that needs ticks, to replicate or to hand over.
+    /// Whether this replica is a leader that needs ticks, to replicate entries or to transfer its
+    /// leadership.
     fn is_active_leader(&self) -> bool {
         self.is_raft_leader()
             && (self.active_ticks > 0 || self.is_transferring() || self.must_give_way())
@@ -632,7 +664,8 @@ impl<M: Machine> GroupCore<M> {
         clock
     }
 
-    /// Proposes a normal entry with this header, whose payload is the concatenation of `parts`.
+    /// Proposes a normal entry with `version` and `time_ms` in its header. Its payload is the
+    /// concatenation of `parts`.
     fn propose_entry(
         &mut self,
         version: u16,
@@ -673,10 +706,11 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// Takes the result of a finished read, and sends the appends that have waited for it.
+    /// Caches the entries that the reader threads have just read. On a leader, also sends the
+    /// appends that have waited for those entries.
     fn handle_fetched(&mut self) {
         self.raw_node.mut_store().finish_read();
-        // The owner frees the caches when the group becomes idle again.
+        // Stay active for a while, because the caches are freed when the group becomes idle.
         self.active_ticks = READING_TICKS;
 
         let is_append_waiting = self.raw_node.store().is_append_waiting.take();
@@ -903,8 +937,8 @@ impl<M: Machine> GroupCore<M> {
         self.restart_election_timer();
     }
 
-    /// Makes up for messages to `peer` that may have been lost. A leader probes the peer's log; a
-    /// candidate resets its backoff.
+    /// Recovers from the possible loss of messages to `peer`. A leader finds out anew how far the
+    /// peer's log reaches. A replica whose elections have failed resets its election backoff.
     fn probe_peer(&mut self, peer: NodeId) {
         self.raw_node.mut_store().snapshot_retries.reset(peer);
         if self.elections_without_result > 0 {
@@ -927,7 +961,8 @@ impl<M: Machine> GroupCore<M> {
         self.raw_node.ping();
     }
 
-    /// Handles the writer's report that all writes up to the one with `number` are persisted.
+    /// Handles the log writer's report that all writes up to the one with `number` are persisted:
+    /// tells raft-rs, or the repair or log-loss recovery that waits for the write.
     fn handle_persisted(&mut self, number: u64) {
         if number == log_loss::EXIT_WRITE_NUMBER {
             self.finish_log_loss_exit();

@@ -1,5 +1,9 @@
-//! Inline execution: a thread does short work for another one at the end of its own turn, instead
-//! of waking that thread.
+//! Inline execution: a thread does a short piece of another thread's work itself, instead of waking
+//! that thread.
+//!
+//! Such a piece of work is a *job*. Its *own thread* is the one that normally does it. A *turn* is
+//! one pass of a thread over the work that it has ready, such as the runnable tasks of its runtime.
+//! To *defer* a job is to queue it on the current thread, which runs it when the turn ends.
 //!
 //! Under light load, a wake-up costs several times as much as the work that it is for. So an idle
 //! replica handles a short message on the sender's thread, and a peer link's frame is written by
@@ -15,37 +19,41 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-/// The most jobs in one turn: enough for a few queues, and for both tasks of the links to four
-/// peers.
+/// The most jobs that a thread accepts before it has run all its queued ones. That is enough for
+/// the replicas of a few queues, and for both tasks of the links to four peers.
 const JOBS_MAX: usize = 12;
 
-/// Work that has a thread of its own, and may run on any other.
+/// A short piece of work that normally runs on a dedicated thread. The thread that causes the work
+/// may run it instead, which saves a wake-up.
 pub trait Job: Send + Sync {
-    /// Does the work, or leaves it to the job's own thread. Must not wait for a lock that is held
-    /// for long. `thread` is the kind of the calling thread.
+    /// Does the work on the calling thread, or leaves it to the thread that normally does it. Must
+    /// not wait for a lock that is held for long. `thread` is the kind of the calling thread.
     fn run(self: Arc<Self>, thread: Thread);
 
-    /// Whether the jobs that this job defers run directly after it, ahead of those that were
-    /// waiting already. That is needed if other threads rely on them.
+    /// Whether the follow-up jobs that this job queues run directly after it, ahead of the jobs
+    /// that were queued earlier. That is needed if other threads rely on the follow-up jobs.
     fn is_continued(&self) -> bool {
         false
     }
 }
 
-/// The kind of thread that runs a job.
+/// The kind of thread that runs a job (work taken over from another thread). It tells the job how
+/// much it may do there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Thread {
     /// A thread that runs actors. It may do whatever an actor does.
     Worker,
-    /// The thread of the peer links or of the log writer. The whole node waits for it.
+    /// The thread of the peer links or of the log writer. Any delay on it holds up the whole node.
     Io,
 }
 
-/// The jobs that one thread runs at the end of its current turn.
+/// The jobs that one thread has taken over from other threads, and runs once its current work is
+/// done.
 #[derive(Default)]
 struct JobQueue {
     jobs: VecDeque<Arc<dyn Job>>,
-    /// How many more jobs the thread accepts in this turn.
+    /// How many more jobs the thread accepts. It is reset for each pass over the thread's work (a
+    /// turn).
     free_slots: usize,
     /// Wakes the thread's task in [`serve`].
     waker: Option<Waker>,
@@ -56,7 +64,8 @@ thread_local! {
 }
 
 impl JobQueue {
-    /// Adds a job, unless it is waiting already. Returns false if the turn accepts no more jobs.
+    /// Queues `job`, unless it is queued already. Returns false if the thread accepts no more jobs
+    /// for now.
     fn try_add<J: Job + 'static>(&mut self, job: &Arc<J>) -> bool {
         if self.free_slots == 0 {
             return false;
@@ -78,8 +87,8 @@ impl JobQueue {
     }
 }
 
-/// Asks this thread to run `job` at the end of its turn, and returns whether it will. If not, the
-/// caller must wake the job's own thread.
+/// Asks the calling thread to run `job` once its current work is done, and returns whether it will.
+/// If not, the caller must wake the thread that normally runs the job.
 pub fn defer<J: Job + 'static>(job: &Arc<J>) -> bool {
     // The thread-local queue is gone while the thread ends.
     JOB_QUEUE
@@ -87,10 +96,10 @@ pub fn defer<J: Job + 'static>(job: &Arc<J>) -> bool {
         .unwrap_or(false)
 }
 
-/// Makes the thread of a single-threaded runtime accept jobs and run them. Never completes.
+/// Lets the thread of a single-threaded runtime accept jobs through `defer`, and runs them. Never
+/// completes.
 ///
-/// A turn of that thread ends when all tasks have run that were runnable before its first job was
-/// deferred.
+/// The queued jobs run after all tasks that were runnable when the first of these jobs was queued.
 pub async fn serve(thread: Thread) {
     poll_fn(|context| {
         run_jobs(thread);
@@ -103,7 +112,8 @@ pub async fn serve(thread: Thread) {
     .await
 }
 
-/// Runs `work` as one turn of a thread that has no runtime, and then the jobs that it has deferred.
+/// Runs `work`, and then the jobs that `work` has queued with `defer`. This is for a thread that
+/// has no async runtime.
 pub fn turn(thread: Thread, work: impl FnOnce()) {
     JOB_QUEUE.with_borrow_mut(|queue| queue.free_slots = JOBS_MAX);
     work();
@@ -111,14 +121,16 @@ pub fn turn(thread: Thread, work: impl FnOnce()) {
     JOB_QUEUE.with_borrow_mut(|queue| queue.free_slots = 0);
 }
 
-/// Runs `work`, during which this thread refuses all jobs, so that their own threads are woken.
+/// Runs `work` with inline execution turned off: `defer` refuses every job meanwhile, so its
+/// callers wake the threads that normally run the jobs.
 pub fn refusing(work: impl FnOnce()) {
     let free_slots = JOB_QUEUE.with_borrow_mut(|queue| std::mem::take(&mut queue.free_slots));
     work();
     JOB_QUEUE.with_borrow_mut(|queue| queue.free_slots = free_slots);
 }
 
-/// Runs this thread's jobs until none is left, including those that they defer.
+/// Runs the jobs that are queued on this thread until none is left, including jobs that are queued
+/// meanwhile.
 fn run_jobs(thread: Thread) {
     while let Some(job) = JOB_QUEUE.with_borrow_mut(|queue| queue.jobs.pop_front()) {
         if !job.is_continued() {

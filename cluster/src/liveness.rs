@@ -112,7 +112,8 @@ pub enum Effect {
     Replaced(NodeId),
 }
 
-/// An incarnation that is older than one already seen.
+/// The error for a peer that connects with an older incarnation (process lifetime) than one already
+/// seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("incarnation {claimed} of that node has ended: incarnation {seen} was seen")]
 pub struct Stale {
@@ -258,7 +259,8 @@ impl Liveness {
         }
     }
 
-    /// Makes all other dead peers unreachable, after `returned_node` was wrongly declared dead.
+    /// Changes all other peers that count as dead to unreachable, because `returned_node` has
+    /// turned out to be wrongly declared dead.
     ///
     /// The refused connections came from the network then, so the other dead peers are probably
     /// about to reconnect as well. One that has really ended is dead again after its next refusal.

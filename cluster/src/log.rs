@@ -1,8 +1,13 @@
-//! The storage for a node's groups: log entries, replica states and machine snapshots, in one
-//! [`LogStore`].
+//! The storage for a node's Raft groups: log entries, replica states and state machine snapshots,
+//! in one [`LogStore`].
 //!
 //! This module knows no Raft rules: the caller decides what to replace or remove. Entry payloads
 //! are opaque to it.
+//!
+//! A *generation* is one copy of a group's log, with its snapshots: each snapshot received from a
+//! leader starts a new one. A *chunk* is a part of a snapshot. A *shared body* is a large message
+//! body that is stored once for all the entries that contain it, and an entry without those bodies
+//! is *stripped*.
 //!
 //! Invariants:
 //! - A read returns an entry, a state or a chunk exactly as it was written, or fails with an error
@@ -59,7 +64,8 @@ impl From<LogEntry> for wire::LogEntry {
 pub struct EntryId {
     /// The group whose log has the entry.
     pub group: GroupId,
-    /// The generation under which that log is stored.
+    /// Which copy of the group's log has the entry. Each snapshot received from a leader starts a
+    /// new copy.
     pub generation: u32,
     /// The entry's position in the log.
     pub index: u64,
@@ -76,7 +82,8 @@ impl EntryId {
     }
 }
 
-/// Describes, for a peer, a byte range in the data of the entry at `index`.
+/// Builds the protobuf message that names, for a peer, a byte range in the data of the entry at
+/// `index`.
 pub(crate) fn body_position(index: u64, range: Range<usize>) -> BodyPosition {
     BodyPosition {
         index,
@@ -107,11 +114,12 @@ pub enum Write {
         stored_last: u64,
     },
     /// Stores an entry of an incoming snapshot or of a rebuild without its shared [`bodies`], which
-    /// may be stored already or follow later. The entry reads as corrupt while one is missing.
+    /// may be stored already or follow later. The entry reads as corrupt while one of its bodies is
+    /// missing.
     AppendStripped {
         /// The group that the entry belongs to.
         group: GroupId,
-        /// The generation, which must have no entry at this index.
+        /// The copy of the group's log to write to. It must have no entry at the new entry's index.
         generation: u32,
         /// The entry, with references in place of its shared bodies.
         stripped: Stripped,
@@ -121,7 +129,8 @@ pub enum Write {
     Remains {
         /// The group that the entry belongs to.
         group: GroupId,
-        /// The generation, which must have no entry at this index.
+        /// The copy of the group's log to write to. It must have no entry at the damaged entry's
+        /// index.
         generation: u32,
         /// The entry, and the ranges of its data that may be wrong.
         remains: Remains,
@@ -132,13 +141,14 @@ pub enum Write {
         group: GroupId,
         /// The key by which entries refer to the body.
         key: BodyKey,
-        /// The bytes that the key names.
+        /// The bytes of the body.
         data: Bytes,
-        /// The ranges of `data` that may be wrong. With any, the body is stored for a repair, and
-        /// reads as corrupt.
+        /// The ranges of `data` that may be wrong. If there are any, the body is stored only so
+        /// that a repair can use its intact parts, and it reads as corrupt.
         holes: Vec<Range<usize>>,
     },
-    /// Replaces the replica's state. The first one makes the group known to [`LogStore::groups`].
+    /// Replaces the replica's state. The first such write makes the group known to
+    /// [`LogStore::groups`].
     State {
         /// The group whose replica state is replaced.
         group: GroupId,
@@ -154,7 +164,7 @@ pub enum Write {
         /// The index ranges of the entries to remove. Each includes its start and excludes its end.
         ranges: Vec<Range<u64>>,
     },
-    /// Stores or replaces one part of a machine snapshot.
+    /// Stores or replaces one part of a state machine snapshot.
     SnapshotChunk {
         /// The group that the snapshot belongs to.
         group: GroupId,
@@ -167,7 +177,7 @@ pub enum Write {
         /// The chunk's bytes, opaque to the store.
         data: Bytes,
     },
-    /// Removes every chunk of one machine snapshot.
+    /// Removes every chunk of one state machine snapshot.
     RemoveSnapshot {
         /// The group that the snapshot belongs to.
         group: GroupId,
@@ -176,7 +186,8 @@ pub enum Write {
         /// The index of the last entry that the snapshot covers.
         snapshot_index: u64,
     },
-    /// Removes a generation's entries and snapshots. The generation's number may be used again.
+    /// Removes one copy (generation) of a group's log, with its entries and snapshots. The
+    /// generation's number may be used again.
     DropGeneration {
         /// The group that the generation belongs to.
         group: GroupId,
@@ -251,7 +262,7 @@ impl Write {
     }
 }
 
-/// Stores the data of a node's groups.
+/// Stores the logs, replica states and snapshots of a node's Raft groups.
 ///
 /// Each list of writes is atomic. Writes take effect in call order, and are visible to reads as
 /// soon as the call returns. With `sync`, the write and all earlier ones are durable by then.
@@ -277,7 +288,8 @@ pub trait LogStore: Send + Sync + 'static {
     /// If the state or the store is damaged, or the device fails.
     fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error>;
 
-    /// Lists every generation of the group that an entry or a chunk is stored under, ascending.
+    /// Lists the generations (copies of the group's log) that have an entry or a snapshot chunk,
+    /// ascending.
     ///
     /// # Errors
     /// If the store is damaged, or the device fails.
@@ -296,7 +308,7 @@ pub trait LogStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`Error::Corrupt`] or [`Error::Unreadable`] names the first entry that cannot be read.
-    /// [`Error::Damaged`] if the store as a whole is.
+    /// [`Error::Damaged`] if the store as a whole is damaged.
     fn entries(
         &self,
         group: GroupId,
@@ -308,13 +320,13 @@ pub trait LogStore: Send + Sync + 'static {
     /// Reads the entry at `index`; `None` if it is not stored.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] if the entry or one of its bodies is, [`Error::Unreadable`] if the device
-    /// fails, and [`Error::Damaged`] if the store as a whole is.
+    /// [`Error::Corrupt`] if the entry or one of its bodies is corrupt, [`Error::Unreadable`] if
+    /// the device fails, and [`Error::Damaged`] if the store as a whole is damaged.
     fn entry(&self, group: GroupId, generation: u32, index: u64)
     -> Result<Option<LogEntry>, Error>;
 
-    /// Reads the entry at `index` if that needs no wait for the disk. Otherwise the result is
-    /// pending, and the caller has [`LogStore::entry`] called on another thread.
+    /// Reads the entry at `index` if that needs no wait for the disk. Otherwise returns `Pending`,
+    /// and the caller must read it with [`LogStore::entry`] on a thread that may block.
     fn entry_from_memory(
         &self,
         group: GroupId,
@@ -356,8 +368,8 @@ pub trait LogStore: Send + Sync + 'static {
             .collect())
     }
 
-    /// Reads what is intact of a corrupt entry, with its [outline](remains::outline) restored;
-    /// `None` if no part is known to be intact.
+    /// Reads what is intact of a corrupt entry. Its [outline](remains::outline), the bytes around
+    /// its message bodies, is restored from a spare copy. `None` if no part is known to be intact.
     ///
     /// # Errors
     /// Only if the device fails.
@@ -370,7 +382,8 @@ pub trait LogStore: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Whether this body is stored, and no read has found it damaged. Never waits for the disk.
+    /// Whether the shared body with this key is stored, and no read has found it damaged. Never
+    /// waits for the disk.
     fn has_body(&self, _key: &BodyKey) -> bool {
         false
     }
@@ -380,7 +393,7 @@ pub trait LogStore: Send + Sync + 'static {
         0
     }
 
-    /// Reads one chunk of a machine snapshot; `None` if it is not stored.
+    /// Reads one chunk of a state machine snapshot; `None` if it is not stored.
     ///
     /// # Errors
     /// If the chunk or the store is damaged, or the device fails.
@@ -518,7 +531,8 @@ pub enum Error {
         /// Names the corrupt record, for the error message.
         what: String,
     },
-    /// The device has failed to read an entry. That says nothing about the entry, and may pass.
+    /// The device has failed to read an entry. That does not show that the entry is damaged, and
+    /// may be temporary.
     #[error("entry {index} of group {group} cannot be read: {reason}")]
     Unreadable {
         /// The group whose log has the entry.
@@ -528,7 +542,7 @@ pub enum Error {
         /// The operating system's error.
         reason: String,
     },
-    /// Any other read, or a write, has failed.
+    /// A write has failed, or a read for which no other variant applies.
     #[error("the store failed: {0}")]
     Io(String),
 }

@@ -1,5 +1,6 @@
-//! Prometheus metrics of the waits in groups, the log and the peer links. They count for the whole
-//! process, and no behaviour depends on them. `README.md` says which mechanism each belongs to.
+//! Prometheus metrics of Raft groups, the log and the peer links, mostly of their latencies. They
+//! count for the whole process, and no behaviour depends on them. `README.md` says which mechanism
+//! each belongs to.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,9 +28,10 @@ pub struct Metrics {
     pub commit: Times,
     /// Damaged records that the store has corrected.
     pub corrections: IntCounter,
-    /// The space in blob files that upkeep has not freed yet.
+    /// The bytes in the store's blob files that are no longer needed, and that its garbage
+    /// collection has not freed yet.
     pub garbage_bytes: IntGauge,
-    /// The bytes that upkeep has copied in order to free blob files.
+    /// The bytes that the store's garbage collection has copied in order to free blob files.
     pub copied_bytes: IntCounter,
     /// How long reads of log entries from the disk take.
     pub(crate) read: Times,
@@ -37,9 +39,11 @@ pub struct Metrics {
     pub(crate) batch_bytes: Histogram,
     /// The bytes that wait for the next write to the log.
     pub(crate) waiting_bytes: IntGauge,
-    /// How long the running write has lasted, beyond the time that its size needs.
+    /// How long the running write to the log has lasted, minus the time that a slow but healthy
+    /// disk needs for its size.
     pub(crate) write_age_seconds: Gauge,
-    /// How long busy groups could not write, because the store lagged.
+    /// How long busy groups could not write, because the store's flushes or its garbage collection
+    /// lagged.
     pub(crate) stall_seconds: Counter,
     /// Elections that replicas on this node have won.
     pub(crate) elections: IntCounter,

@@ -13,7 +13,7 @@ pub struct OfflineStore {
     versions: Versions,
 }
 
-/// What [`OfflineStore::replay`] has found.
+/// Whether [`OfflineStore::replay`] has found a replica to replay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplayOutcome {
     /// The replica's log was applied to the machine.
@@ -45,7 +45,8 @@ impl OfflineStore {
         Ok(self.store.state(group)?.filter(|state| !state.removed))
     }
 
-    /// Applies the replica's whole log to `machine`, including uncommitted entries.
+    /// Applies the whole log of the group's replica to the state machine `machine`, including
+    /// uncommitted entries.
     ///
     /// # Errors
     /// If the replica's state, snapshot or log cannot be read, or has an unsupported version.

@@ -22,8 +22,8 @@ pub use warren_proto::tls::Settings;
 mod context;
 mod verify;
 
-/// Maximum number of refusals that [`Credentials::accept`] logs between two calls of
-/// [`Credentials::reload`].
+/// The maximum number of refused client certificates that [`Credentials::accept`] logs between two
+/// calls of [`Credentials::reload`].
 const REFUSALS_MAX: usize = 100;
 /// The value of [`Settings::server_name`] that turns off server name indication (SNI).
 const SNI_DISABLED: &str = "disable";
@@ -89,7 +89,8 @@ struct Inner {
     context: ArcSwap<SslContext>,
     /// The hash of the files at the last read, even if they were invalid.
     fingerprint: Mutex<Fingerprint>,
-    /// The refusals logged since the last read. A refused node retries several times a second.
+    /// The messages about refused certificates that were logged since the last reload. Each is
+    /// logged only once, because a refused node retries several times a second.
     logged_refusals: Mutex<BTreeSet<String>>,
 }
 

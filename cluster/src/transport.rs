@@ -1,4 +1,10 @@
-//! Peer links: envelopes of opaque bytes, snapshots, and the operator's calls.
+//! The network layer between nodes. It carries envelopes, snapshots, and the requests of the
+//! operator's tool.
+//!
+//! A *peer link* is the connection to one other node. An *envelope* is a message of opaque bytes
+//! for one mailbox on that node. The *inbox* is the callback that gets what arrives. An
+//! *incarnation* is one lifetime of a node's process. A *shared body* is a large message body that
+//! a node stores once for all groups.
 //!
 //! This layer only knows node ids and mailbox numbers; an envelope's payload is opaque to it.
 //! Invariants:
@@ -70,7 +76,8 @@ pub struct Identity {
     pub secret: Secret,
     /// Reads this node's clock, in milliseconds since 1970.
     pub now_ms: fn() -> u64,
-    /// Reads this node's opinion of the cluster's agreed time, which it sends in every handshake.
+    /// Reads this node's offset to the time that most nodes agree on, and the latest forward jump
+    /// of that time. The node sends both in every handshake.
     pub clock_opinion: fn() -> warren_proto::group::ClockOpinion,
 }
 
@@ -110,18 +117,19 @@ pub struct Peer {
     pub address: String,
 }
 
-/// Which kind of mailbox an envelope is for.
+/// Which kind of mailbox on the receiving node an envelope is for. It has nothing to do with a TCP
+/// port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Port(pub u32);
 
 impl Port {
     /// A Raft message for a group's replica.
     pub const RAFT: Self = Self(1);
-    /// A batch for a queue's leader.
+    /// A batch of a client session's commands for a queue's leader.
     pub const QUEUE: Self = Self(2);
-    /// Events for a session.
+    /// A queue's events, such as deliveries and confirms, for a client's session.
     pub const SESSION: Self = Self(3);
-    /// A session's resync request to a queue's leader.
+    /// A session's request to a queue's leader to repeat deliveries that were lost or skipped.
     pub const RESYNC: Self = Self(4);
     /// A change of metadata, or its outcome.
     pub const METADATA: Self = Self(5);
@@ -141,9 +149,10 @@ pub struct Envelope {
     pub payload: Bytes,
 }
 
-/// A function that finds the ranges of an envelope's payload that other envelopes probably have
-/// too, in ascending order. A peer link sends such a range only once. A wrong answer only costs
-/// time: payloads always arrive as they were sent.
+/// A function that finds the byte ranges of an envelope's payload that probably occur in other
+/// envelopes too, such as the body of a message for several queues. It returns them in ascending
+/// order. A peer link sends such a range only once. A wrong answer only costs time: payloads always
+/// arrive as they were sent.
 pub type SharedParts = fn(&Envelope) -> Vec<Range<usize>>;
 
 /// Receives incoming envelopes and events about peers.
@@ -272,15 +281,16 @@ pub struct OutgoingSnapshot {
     pub message: Bytes,
     /// The parts in order; an error aborts the transfer.
     pub chunks: Box<dyn Iterator<Item = Result<SnapshotPart, BoxError>> + Send>,
-    /// Reads the shared bodies that the receiver asks for with [`SnapshotSink::wanted`]. Runs on
-    /// the thread that produces the parts.
+    /// Reads the message bodies that the entries only refer to, when the receiver asks for them
+    /// with [`SnapshotSink::wanted`]. Runs on the thread that produces the parts.
     pub bodies: ReadBodies,
     /// Receives the transfer's outcome. Called once, on any thread, and must not block. `Ok` means
     /// that the peer's sink has finished.
     pub done: Box<dyn FnOnce(Result<(), SnapshotError>) + Send>,
 }
 
-/// A function that reads the shared bodies at the given positions, and returns them in that order.
+/// A function that reads the message bodies that a snapshot's receiver has asked for. It gets their
+/// positions in the log entries, and returns the bodies in that order.
 pub type ReadBodies = Box<dyn Fn(&[BodyPosition]) -> Result<Vec<Bytes>, BoxError> + Send>;
 
 /// Receives an incoming snapshot. All methods may block.
@@ -300,8 +310,9 @@ pub trait SnapshotSink: Send {
     /// Fails if the entries are invalid or cannot be stored, which aborts the transfer.
     fn entries(&mut self, entries: Vec<LogEntry>) -> Result<(), BoxError>;
 
-    /// Returns the positions of the next shared bodies that this node lacks, or none once it has
-    /// them all. Called after the last entries, and after each call of [`SnapshotSink::bodies`].
+    /// Returns the positions of the next message bodies that the received entries refer to and this
+    /// node lacks, or none once it has them all. Called after the last entries, and after each call
+    /// of [`SnapshotSink::bodies`].
     fn wanted(&mut self) -> Vec<BodyPosition>;
 
     /// Receives the bodies that the last call of [`SnapshotSink::wanted`] asked for. A body is
@@ -363,8 +374,8 @@ pub struct Options {
     pub queue_bytes_max: usize,
     /// The maximum number of envelopes in a peer link's send queue.
     pub queue_len_max: usize,
-    /// Finds the parts of a payload that need to cross a peer link only once. Called for each long
-    /// envelope, on the thread that sends it.
+    /// Finds the parts of a payload that probably recur in other envelopes, and so need to cross a
+    /// peer link only once. Called for each long envelope, on the thread that sends it.
     pub shared_parts: SharedParts,
     /// The initial reconnect delay. It doubles up to `backoff_max_ms`.
     pub backoff_min_ms: u64,
@@ -378,7 +389,7 @@ pub struct Options {
     pub snapshots_waiting_max: usize,
     /// A snapshot transfer is aborted when it makes no progress for this long.
     pub snapshot_stall_ms: u64,
-    /// The maximum number of concurrent admin calls.
+    /// The maximum number of requests from the operator's tool that are handled at a time.
     pub admin_calls_max: usize,
     /// Whether the node is stopped, so that this process only answers operators. Peers that
     /// connect are then told that the node's last incarnation has ended.

@@ -17,14 +17,14 @@ pub mod version;
 
 /// The id of a node in the cluster. Never 0.
 pub type NodeId = u64;
-/// The id of a replicated group. Never reused.
+/// The id of a Raft group. Never reused.
 pub type GroupId = u64;
 
-/// The group that replicates the cluster's metadata to every node.
+/// The Raft group that replicates the cluster's metadata to every node.
 pub const METADATA_GROUP: GroupId = 1;
 
-/// Generated from `schema/transport.proto`: peer links, snapshot transfers, operators' calls, the
-/// state of replicas.
+/// Generated from `schema/transport.proto`: connections between nodes, snapshot transfers,
+/// operators' requests, and the stored state of replicas.
 #[cfg(feature = "grpc")]
 #[expect(
     clippy::missing_errors_doc,
@@ -53,7 +53,9 @@ pub mod queue {
     include!(concat!(env!("OUT_DIR"), "/warren.queue.rs"));
 }
 
-/// Generated from `schema/group.proto`: what dormant replicas compare.
+/// Generated from `schema/group.proto`: the messages with which nodes compare the terms and applied
+/// indexes of their dormant replicas (those without a running actor), their disks' health, and
+/// their clocks.
 pub mod group {
     #![allow(
         clippy::all,
@@ -75,7 +77,8 @@ pub mod node {
     include!(concat!(env!("OUT_DIR"), "/warren.node.rs"));
 
     impl OpenGrant {
-        /// The value of `node` for a lease that any node may hold. No node has this id.
+        /// The value of `node` for a read lease on the metadata that any node may hold. No node has
+        /// this id.
         pub const ANY_NODE: crate::NodeId = 0;
     }
 }
@@ -91,7 +94,8 @@ pub mod backup {
     include!(concat!(env!("OUT_DIR"), "/warren.backup.rs"));
 
     impl Part {
-        /// The number of messages in this part, counting each message of a bundle.
+        /// The number of messages in this part of a backup, counting each message in a bundle of
+        /// stream messages.
         pub fn count(&self) -> u64 {
             self.messages
                 .iter()

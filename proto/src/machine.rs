@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use crate::version;
 
-/// What a machine is told about a log entry besides its payload. It is the same on every replica.
+/// What a state machine is told about a log entry besides its payload. It is the same on every
+/// replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
     /// The entry's log index.
@@ -20,15 +21,16 @@ pub struct Meta {
     pub version: u16,
 }
 
-/// The version and time that a machine remembers from the entries that it has applied.
+/// The format version and the time that a state machine remembers from the entries that it has
+/// applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
     /// The highest format version of any applied entry.
     pub version: u16,
     /// The timestamp of the last applied entry, in milliseconds since 1970.
     pub time_ms: u64,
-    /// How far that timestamp is behind the time that the nodes agree on. `None` if they did not
-    /// agree on any.
+    /// How far `time_ms` is behind the time that the nodes agree on. `None` if they did not agree
+    /// on any.
     pub lag_ms: Option<u64>,
 }
 
@@ -57,6 +59,9 @@ pub enum RestoreError {
 /// build.
 ///
 /// No clock, no randomness, no IO, no knowledge of leadership.
+///
+/// An applied entry is *live* while the machine still needs its payload, such as for the body of a
+/// queued message. Log compaction keeps live entries.
 pub trait Machine: 'static {
     /// A side effect, as plain data. The leader performs it (or every node, if the machine
     /// specifies that), possibly twice or never.
@@ -83,7 +88,7 @@ pub trait Machine: 'static {
     }
 
     /// Serializes the whole state into chunks of at most 1 MiB. Message bodies are left out: they
-    /// stay in live entries.
+    /// stay in the log entries, which are kept for as long as they are live.
     fn snapshot(&self) -> Vec<Bytes>;
 
     /// Replaces the state with the one in `chunks`, which [`Machine::snapshot`] returned.
@@ -99,21 +104,24 @@ pub trait Machine: 'static {
         Stamp::default()
     }
 
-    /// Whether the entry at `index` must stay readable after it was compacted.
+    /// Whether the machine still needs the payload of the entry at `index`, so that log compaction
+    /// must keep the entry.
     fn is_live(&self, index: u64) -> bool;
 
-    /// The indexes of the entries that must stay readable, as ascending ranges that do not overlap.
+    /// The indexes of the entries that log compaction must keep, as ascending ranges that do not
+    /// overlap.
     fn live(&self) -> Vec<Range<u64>>;
 
-    /// The approximate size of the live entries, in bytes.
+    /// The approximate size of the entries that log compaction must keep, in bytes.
     fn live_bytes(&self) -> u64 {
         0
     }
 
-    /// Appends to `out` the indexes of the entries that stopped being live since the last call.
+    /// Appends to `out` the indexes of the entries that the machine has stopped needing since the
+    /// last call.
     fn take_freed(&mut self, out: &mut Vec<u64>);
 }
 
-/// The name of a shared body: bytes that the entries of several groups have in common. No client
-/// can give different bytes the same name.
+/// The name of a shared body: a message body that the log entries of several Raft groups have in
+/// common, and that a node stores once. No client can give different bytes the same name.
 pub type BodyName = [u8; 42];

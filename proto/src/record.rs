@@ -29,6 +29,13 @@
 //! A session encodes a batch once. The bytes then travel unchanged to the queue's leader and into
 //! its log.
 //!
+//! A *session* is a client's connection, whatever its protocol. An *early delivery* is sent before
+//! the command that caused it is committed; *speculation* is the early delivery of a message whose
+//! publish is not committed. In a *handover*, a new leader asks the sessions which early deliveries
+//! they hold. A *broadcast* is a message for several queues that a node stores once. A *bundle* is
+//! several stream messages in one publish payload. A *system command* comes from the broker, not
+//! from a client.
+//!
 //! `first_seq` is the sequence number of a batch's first command. A session numbers its commands to
 //! one queue from 1 without gaps, so that the queue's state machine can skip commands that it has
 //! applied already, and refuse a batch that would leave a gap. Commands of [`SessionId::SYSTEM`]
@@ -59,8 +66,8 @@ mod span;
 mod speculation;
 mod writer;
 
-/// A client's connection to one node. Never reused: `incarnation` tells apart the connections of
-/// earlier processes of that node.
+/// Identifies a session: a client's connection to one node. Never reused: `incarnation` tells apart
+/// the connections of earlier processes of that node.
 #[derive(
     Clone,
     Copy,
@@ -95,8 +102,9 @@ impl SessionId {
 }
 
 impl queue::Resync {
-    /// Moves the consumers that read on the replica of the session's own node into a request of
-    /// their own. `None` if there are none.
+    /// Splits this request to repeat missed deliveries: the stream consumers that read from the
+    /// replica on the session's own node move into a new request, which is returned. `None` if
+    /// there are no such consumers.
     pub fn take_local(&mut self) -> Option<Self> {
         let local = std::mem::take(&mut self.local);
         if local.is_empty() {
@@ -112,7 +120,7 @@ impl queue::Resync {
         })
     }
 
-    /// The session that asks for the resync.
+    /// The session that asks for its missed deliveries to be repeated.
     pub fn session(&self) -> SessionId {
         SessionId {
             node: self.node,
@@ -123,7 +131,8 @@ impl queue::Resync {
 }
 
 impl queue::Restore {
-    /// The number of messages that this record of a backup stands for: 1, unless it is a bundle.
+    /// The number of messages that this record of a backup stands for: 1, unless it is a bundle of
+    /// stream messages.
     pub fn count(&self) -> u32 {
         self.messages.unwrap_or(1)
     }
@@ -147,9 +156,9 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub const BATCH_HEADER_LEN: usize = 48;
 /// The length of a command's header, which precedes its payload, in bytes.
 pub const COMMAND_HEADER_LEN: usize = 5;
-/// The length of the prefix with which a field of any length begins.
+/// The size in bytes of the length prefix of a variable-length field.
 const LEN_PREFIX_LEN: usize = size_of::<u32>();
-/// The length of the prefix with which a short string begins.
+/// The size in bytes of the length prefix of a short string.
 const SHORT_PREFIX_LEN: usize = size_of::<u8>();
 
 // The flags of a publish payload.
@@ -276,14 +285,16 @@ impl NumberRange {
     }
 }
 
-/// Identifies a message that comes from another queue: a dead letter, or one that a shovel or
-/// federation link forwards. The queue that receives it uses this to drop duplicates.
+/// Identifies a message that comes from another queue: one that was dead-lettered there, or one
+/// that a shovel or federation link forwards. The queue that receives the message uses this to drop
+/// duplicates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
-    /// Identifies the source queue, which dead-lettered the message: its group id, or after a
-    /// forced recovery a number that is derived from the group id.
+    /// Identifies the source queue: its Raft group id, or after a forced recovery a number that is
+    /// derived from that id. The three highest bits are flags.
     pub group: u64,
-    /// The dead letter's number: the source queue counts its dead letters from 1.
+    /// The message's number in the source queue. Dead-lettered messages are counted separately,
+    /// from 1.
     pub id: u64,
     /// The source queue will not send dead letters with a lower number again, so receivers need not
     /// remember them.
@@ -294,13 +305,15 @@ impl Origin {
     /// The length of an encoded origin, in bytes.
     const ENCODED_LEN: usize = 3 * size_of::<u64>();
 
-    /// This bit of `group` keeps the numbers of a queue's messages apart from those of its dead
-    /// letters.
+    /// This bit of `group` marks a message that a shovel or federation link has forwarded. It keeps
+    /// the numbers of such messages apart from those of the same queue's dead-lettered messages.
     pub const FORWARDED: u64 = 1 << 63;
-    /// This bit of `group` marks a protocol's store, whose dead letters are messages that are
-    /// confirmed already.
+    /// This bit of `group` says that the source is a protocol's hidden queue, such as the MQTT
+    /// store. The messages that it passes on as dead letters are already confirmed to their
+    /// publishers.
     pub const STORE: u64 = 1 << 62;
-    /// This bit of `group` marks a dead letter that is sent again if it is refused.
+    /// This bit of `group` marks a message that is dead-lettered at least once: its source queue
+    /// sends it again if the target refuses it.
     pub const RETRIED: u64 = 1 << 61;
 
     /// The origin of a message that a shovel or a federation link forwards. `seq` is its number in
@@ -331,11 +344,11 @@ pub enum Format {
     /// AMQP 1.0. The properties are the sections before the body, and the body is all other
     /// sections.
     Amqp10 = 1,
-    /// MQTT. The properties are what the publisher has said besides its topic, and the body is its
+    /// MQTT. The properties are the publish's metadata other than its topic, and the body is its
     /// payload.
     Mqtt = 2,
-    /// Several messages for a stream, as the stream protocol has them. Only a stream stores this,
-    /// and no consumer gets it.
+    /// Several messages for a stream, in the encoding of the stream protocol. Only a stream stores
+    /// this format, and no consumer gets it.
     Bundle = 3,
 }
 
@@ -370,11 +383,12 @@ pub struct Payload<'a, Body> {
     pub ttl_ms: Option<u64>,
     /// The queue that the message comes from, and its number there.
     pub origin: Option<Origin>,
-    /// The message is moved here from another queue, which keeps it unless this queue confirms it.
-    /// So a refusal does not dead-letter it, and `origin` only says that it was dead-lettered once.
+    /// Whether the message is being moved here from another queue, which keeps it unless this queue
+    /// confirms it. So a refusal does not dead-letter the message, and `origin` only says that it
+    /// was dead-lettered once.
     pub is_moved: bool,
-    /// The message may have been published before, so even its first delivery counts as a
-    /// redelivery.
+    /// Whether the message may have been published before, so that even its first delivery counts
+    /// as a redelivery.
     pub is_repeat: bool,
     /// The routing keys of the BCC header, as short strings one after the other. Consumers never
     /// see them.
@@ -581,16 +595,18 @@ pub enum Command<'a> {
         /// What the queue knew about the message.
         state: queue::Restore,
     },
-    /// Adds a bundle of messages to a stream.
+    /// Adds a bundle (several messages in one publish payload) to a stream.
     Append {
         /// Where the publish payload starts, as in [`Command::Publish`].
         offset: u32,
         /// The publish payload, whose format is [`Format::Bundle`].
         payload: &'a [u8],
-        /// What the stream has to know without reading it.
+        /// What the stream must know without decoding the bundle: its number of messages, and its
+        /// producer's name and publishing ids.
         append: queue::Append,
     },
-    /// A request to a stream, or to a protocol's own machine.
+    /// A protocol-specific request to a stream, or to a protocol's own state machine such as the
+    /// MQTT store. It may carry a message.
     Call {
         /// Where the publish payload starts, as in [`Command::Publish`].
         offset: u32,
@@ -609,7 +625,8 @@ pub enum Command<'a> {
         /// range.
         ranges: Vec<NumberRange>,
     },
-    /// A consumer's session settles messages, and changes them.
+    /// A consumer's session settles messages with AMQP 1.0's outcome `modified`, which can change
+    /// their annotations or delay them.
     Modify(queue::Modify),
     /// Starts a consumer.
     Attach(queue::Attach),
@@ -617,23 +634,26 @@ pub enum Command<'a> {
     Cancel(queue::Cancel),
     /// Takes one message (basic.get).
     Get(queue::Get),
-    /// Removes all ready messages.
+    /// Removes all messages that wait for delivery.
     Purge,
-    /// Asks for the number of ready messages and consumers.
+    /// Asks, through the log, for the number of messages that wait for delivery, and the number of
+    /// consumers.
     Stat,
-    /// Asks for the number of ready messages and consumers. The leader answers this itself, so it
-    /// never reaches the log.
+    /// Asks for the number of messages that wait for delivery, and the number of consumers. The
+    /// leader answers this itself, so it never reaches the log.
     Read(queue::Read),
     /// Deletes the queue if the given conditions hold. As a system command, it has no conditions.
     Delete(queue::Delete),
     /// A consumer's session has written deliveries to the client's socket, so the queue may send
     /// more.
     Written(queue::Written),
-    /// Replaces a consumer's credit.
+    /// Replaces a consumer's credit: the limits on how many more deliveries it may get.
     Grant(queue::Grant),
-    /// The session has accepted these early deliveries.
+    /// The session has accepted these early deliveries, which the leader sent before they were
+    /// committed. So a new leader learns who holds their messages.
     EarlyReceipts(queue::EarlyReceipts),
-    /// The session accepts no more early deliveries from the leaders before a handover.
+    /// The session's answer to a new leader: it has reported all the uncommitted deliveries that it
+    /// got from earlier leaders, and accepts no more of them.
     Fenced(queue::Fenced),
     /// The session has received all replies up to a sequence number, so the queue can forget which
     /// of the session's publishes up to that number it refused.
@@ -657,28 +677,33 @@ pub enum Command<'a> {
         /// The last incarnation of the node whose sessions count as unreachable.
         incarnation: u64,
     },
-    /// Records how far the timestamps of this entry and the following ones lag (system command).
+    /// Records how far the timestamps of this entry and the following ones lag behind the time that
+    /// the nodes agree on (system command).
     ClockLag(queue::ClockLag),
     /// Advances the queue's time to the entry's timestamp, so that due timers fire, such as message
     /// expiry (system command).
     Tick,
-    /// These dead letters leave the queue for this reason (system command).
+    /// Removes the dead-lettered messages with these numbers, which the queue has kept for
+    /// forwarding, and says why they leave (system command).
     RemoveDeadLetters(Exit, Vec<NumberRange>),
     /// No replica has these log entries, ascending: the queue removes their messages (system
     /// command).
     EntriesLost(Vec<NumberRange>),
-    /// No replica has these bytes of the payload of the log entry at this index: the queue removes
-    /// the messages in them (system command).
+    /// The log entry at this index has lost these byte ranges of its payload on every replica: the
+    /// queue removes the messages in them (system command).
     PartsLost(u64, Vec<NumberRange>),
     /// Tells a stream, which does not track single messages, how many it has lost (system command).
     MessagesLost(queue::MessagesLost),
-    /// Opens, closes or releases a backup's snapshot (system command).
+    /// Opens, closes or releases a backup snapshot: the set of messages that the queue keeps for a
+    /// running backup (system command).
     ChangeBackup(queue::ChangeBackup),
     /// Changes the queue's settings (system command).
     Configure(queue::Configure),
-    /// Changes what the leader may deliver early (system command).
+    /// Changes which messages the leader may deliver before the deliveries are committed (system
+    /// command).
     Lease(queue::Lease),
-    /// Ends a handover without the sessions that have not answered (system command).
+    /// Ends a new leader's wait for sessions to report the uncommitted deliveries of earlier
+    /// leaders, although some have not answered (system command).
     EndHandover,
 }
 
@@ -691,7 +716,8 @@ pub struct Batch<'a> {
     pub first_seq: u64,
     /// How many commands the batch holds.
     pub count: u32,
-    /// `None` if the batch's messages must be committed before they are delivered.
+    /// Which leaders may deliver the batch's messages before they are committed; `None` if no
+    /// leader may.
     pub speculation: Option<Speculation>,
     /// Where the commands begin in the entry's payload, in bytes.
     pub offset: usize,
@@ -744,7 +770,7 @@ pub struct CountedPublish {
     pub offset: u32,
     /// The length of the publish payload, in bytes.
     pub len: u32,
-    /// The number of messages: 1, unless the payload is a bundle.
+    /// The number of messages: 1, unless the payload is a bundle of stream messages.
     pub messages: u32,
 }
 

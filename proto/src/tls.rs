@@ -43,13 +43,13 @@ pub struct Settings {
     pub server_name: Option<String>,
 }
 
-/// The names of the protocol's versions, oldest first.
+/// The names of the TLS versions, oldest first.
 pub const VERSIONS: [&str; 4] = ["tlsv1", "tlsv1.1", "tlsv1.2", "tlsv1.3"];
 
 /// Which certificates are looked up in revocation lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrlCheck {
-    /// Lists are not read.
+    /// Revocation lists are not read.
     Off,
     /// Only the other end's own certificate is checked. It is refused if its issuer has no current
     /// list.

@@ -8,15 +8,16 @@
 
 /// The oldest version that this build supports.
 pub const FIRST: u16 = 1;
-/// Adds message groups, and de-duplication for a time.
+/// The format version that adds message groups (messages with the same key), and de-duplication
+/// within a time window.
 pub const MESSAGE_GROUPS: u16 = 2;
-/// Adds the event exchange, and the connections that are tracked for it.
+/// The format version that adds the event exchange, and the connections that are tracked for it.
 pub const EVENTS: u16 = 2;
-/// Adds bundles, names and consumer groups in streams, advertised addresses, and several changes of
-/// the metadata in one.
+/// The format version that adds what the stream protocol needs: bundles of messages, names and
+/// consumer groups in streams, advertised addresses, and several changes of the metadata in one.
 pub const STREAM_PROTOCOL: u16 = 2;
-/// From this version on, a queue with unique keys takes a replayed message although it has another
-/// one with the same key.
+/// From this version on, a queue that de-duplicates by key accepts a replayed message even if it
+/// has another one with the same key.
 pub const REPLAYED_DUPLICATES: u16 = 2;
 /// From this version on, a queue remembers each message that a restore has stored in it, and not
 /// only the highest number.

@@ -1,6 +1,6 @@
 //! Authentication: password hashes, SASL responses and loopback users.
 //!
-//! Pure: callers generate salts and look up users.
+//! This module is pure: its callers generate the salts and look up the users.
 
 use std::net::IpAddr;
 

@@ -1,6 +1,10 @@
 //! Decides the steps of a backup. This logic runs in the command-line tool, and each queue's backup
 //! snapshot is replicated, so a backup depends on no single node.
 //!
+//! A *backup snapshot* is the messages that a queue held when the snapshot was opened, and those
+//! that arrived until it was closed. The tool reads it in pieces, called *parts*. A queue is
+//! identified by the id of its Raft *group*.
+//!
 //! ```text
 //!   list the queues ──▶ open their snapshots ──▶ close all ──▶ header ──▶ read each in parts, release it
 //!          ▲─────── until none is new ──┘
@@ -17,11 +21,11 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 use warren_proto::{GroupId, NodeId};
 
-/// A leader releases a snapshot this long after the last step that its node has seen, because the
-/// tool must have ended.
+/// A leader releases a backup snapshot if its node has seen no request of that backup for this
+/// long, because the command-line tool must have ended.
 pub const IDLE_TIMEOUT_MS: u64 = 30_000;
-/// How often the tool renews the snapshots. This leaves it time to try several nodes before they
-/// expire.
+/// How often the command-line tool renews the backup snapshots, in milliseconds. This leaves it
+/// time to try several nodes before they expire.
 pub const RENEW_MS: u64 = IDLE_TIMEOUT_MS / 10;
 /// A backup or a restore fails after this time without progress. By then, the snapshots of
 /// abandoned backups have expired and made room.
@@ -29,16 +33,16 @@ pub const PATIENCE_MS: u64 = IDLE_TIMEOUT_MS + 3 * RENEW_MS;
 /// The most backup snapshots of one queue. Each adds to the queue's Raft snapshots, but a backup
 /// should not have to wait for an abandoned one.
 pub const BACKUPS_MAX: usize = 4;
-/// The most queues that one step addresses. The step wakes each of them, and other clients wait
-/// behind them.
+/// The most queues that one request of a backup addresses. The request wakes each of their
+/// replicas, and other clients wait behind them.
 pub const WIDTH: usize = 256;
 /// The most times that a backup lists the queues, so that clients that keep declaring queues cannot
 /// hold it up. To escape the backup, a message would have to pass through a new queue after each
 /// listing.
 const LISTINGS_MAX: u32 = 4;
 
-/// What a backup asks of a queue's leader. Every step renews all snapshots on the nodes that it
-/// reaches.
+/// What a backup asks of a queue's leader. Every step also keeps all of the backup's snapshots on
+/// the nodes that it reaches from expiring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
     /// Open the snapshot: it holds the queue's messages, and takes in those that arrive.
@@ -70,8 +74,8 @@ pub struct Position {
 /// The state of one queue's backup snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupState {
-    /// The index of the entry that has opened the snapshot. A late step can open another one after
-    /// this one has expired.
+    /// The index of the log entry that has opened the snapshot. It identifies the snapshot: a
+    /// delayed `Open` step can open another one after this one has expired.
     pub opened: u64,
     /// The number of messages in the closed snapshot; `None` while it is open.
     pub messages: Option<u64>,
@@ -86,7 +90,7 @@ impl BackupState {
     }
 }
 
-/// A step for the leaders of some queues.
+/// A backup's request to the leaders of some queues to carry out one step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ask {
     /// The id of the backup.
@@ -110,7 +114,7 @@ pub struct StepResult {
     pub applied: u64,
     /// The state of the queue's snapshot for this backup; `None` if it has none.
     pub snapshot: Option<BackupState>,
-    /// Whether the requested part comes with the answer.
+    /// Whether the requested piece of the snapshot's messages comes with the answer.
     pub has_part: bool,
     /// Where the next part begins; `None` if the part in this answer is the last.
     pub next: Option<Position>,
@@ -125,21 +129,21 @@ pub struct Reply {
     pub deleted: Vec<GroupId>,
 }
 
-/// What the tool has to do next.
+/// What the command-line tool has to do next for a backup.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Action {
     /// Read the current metadata, and pass the queues to [`Backup::on_listing`].
     List,
     /// Send this step, and pass the reply to [`Backup::on_reply`].
     Ask(Ask),
-    /// Write the header with the last listing's definitions, and these groups and their numbers of
-    /// messages.
+    /// Write the backup file's header: the definitions from the last listing, and these queues with
+    /// their numbers of messages.
     Header(Vec<(GroupId, u64)>),
-    /// Write the end mark.
+    /// Write the marker that ends the backup file.
     End,
 }
 
-/// What a reply means for the tool.
+/// What the command-line tool has to do after a reply to a backup step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The backup has advanced, and the tool continues at once.
@@ -169,7 +173,7 @@ pub enum Error {
         IDLE_TIMEOUT_MS / 1_000
     )]
     SnapshotLost(GroupId),
-    /// The queue has not performed a step within [`PATIENCE_MS`].
+    /// The queue has not carried out a backup step within [`PATIENCE_MS`].
     #[error(
         "has had no working leader for {} s, too many other backups are copying it, or it was \
          deleted and cannot hand on its dead letters (see list_ended_queues)",
@@ -195,9 +199,10 @@ pub struct Backup {
     order: VecDeque<GroupId>,
     /// How far the first queue in `order` is copied.
     position: Position,
-    /// The queues with lesser groups have done the step of this phase.
+    /// The queues with lower group ids have already opened or closed their snapshots in this phase.
     cursor: GroupId,
-    /// The releases to send. Each is sent once: if it is lost, its snapshots expire.
+    /// The requests to release snapshots that are still to be sent. Each is sent once: if it is
+    /// lost, its snapshots expire.
     releases: Vec<Ask>,
     /// Set while replies bring nothing.
     stall: Option<Stall>,
@@ -219,11 +224,12 @@ struct QueueProgress {
     /// The node that has answered the latest step for this queue.
     leader: Option<NodeId>,
     snapshot: Option<BackupState>,
-    /// A replica that has applied this index knows of `snapshot`.
+    /// A log index by which `snapshot` had its state. Answers from a replica that has applied less
+    /// are outdated.
     applied: u64,
 }
 
-/// A time in which replies have brought no progress.
+/// A period in which the replies to a backup's steps have brought no progress.
 #[derive(Clone, Copy, Debug)]
 struct Stall {
     since_ms: u64,
@@ -267,9 +273,10 @@ impl Backup {
         }
     }
 
-    /// Closes the next snapshots. When all are closed, starts copying with the header.
+    /// Returns the request to close the next backup snapshots. When all are closed, switches to
+    /// copying, and returns the action that writes the file's header.
     fn next_closing_action(&mut self) -> Action {
-        // With a cursor, closing has begun, and this was checked then.
+        // If the cursor is set, closing has begun earlier, and the condition was checked then.
         let are_all_opened =
             self.cursor > 0 || self.queues.values().all(|queue| queue.snapshot.is_some());
         assert!(are_all_opened, "no snapshot is closed before all are open");
@@ -301,7 +308,8 @@ impl Backup {
             .collect();
     }
 
-    /// Reads the next part of the first queue that is not copied yet, or ends the backup.
+    /// Returns the request for the next part of the first queue that is not copied yet, or
+    /// `Action::End` if all queues are copied.
     fn next_copying_action(&mut self) -> Action {
         while let Some(&group) = self.order.front() {
             let Some(queue) = self.queues.get(&group) else {
@@ -329,9 +337,9 @@ impl Backup {
         Action::End
     }
 
-    /// Builds a step for all nodes: a renewal every [`RENEW_MS`], or the release after a failure.
-    /// It names the first queues that may have a snapshot. The others are renewed with them, or
-    /// expire. The reply is not needed.
+    /// Builds a request to all nodes: a renewal every [`RENEW_MS`], or the release after a failure.
+    /// It names only the first queues that may have a snapshot. The snapshots of the other queues
+    /// are renewed along with them or, after a release, expire. The reply is not needed.
     pub fn ask_all(&self, step: Step) -> Ask {
         self.build_ask(step, self.queues.keys())
     }

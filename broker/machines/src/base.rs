@@ -1,4 +1,5 @@
-//! What the state machines of queues, streams and protocols' stores have in common.
+//! What the state machines of queues, streams and protocols' stores have in common. A *protocol's
+//! store* is a hidden queue with its own state machine, such as the one that keeps MQTT sessions.
 //!
 //! A replica of a durable queue applies its log entries to a machine; a transient queue applies
 //! each mailbox message to one. A machine has no actors, disk or clock, and does not know which
@@ -9,6 +10,10 @@
 //!   a replica ──▶ MessageMachine ──▶ Rules, which each machine implements
 //!                       └──────────────┴──▶ Base: sessions, consumers, live entries, dead letters, losses, backups
 //! ```
+//!
+//! A *session* is a client's life in the broker, whatever its protocol. It sends numbered commands
+//! to the machine. A *call* is a command whose request only one kind of machine understands. A
+//! *driver* is the code that a machine's leader runs besides applying entries.
 //!
 //! Invariants, after every command:
 //! - A message is removed only with a reason: see `base/exits.rs`.
@@ -85,8 +90,8 @@ const ENDED_SESSIONS_MAX: usize = 64;
 /// beyond it. A session never gets so far ahead of the replies that it has received.
 pub const REFUSED_WINDOW: u64 = 1 << 16;
 
-/// The consumer number in the deliveries of a protocol's machine, which numbers and repeats its
-/// deliveries itself. No session gives this number to a consumer.
+/// The consumer number in the deliveries of a protocol's own state machine, such as MQTT's, which
+/// numbers and repeats its deliveries itself. No session gives this number to a real consumer.
 pub const COPIES: u32 = u32::MAX;
 
 /// Approximate overhead of an entry in a BTreeMap, in bytes.
@@ -120,8 +125,9 @@ impl Config {
         }
     }
 
-    /// Limits a message's priority property to the queue's highest priority. `None` if the message
-    /// has no such property, or the queue has no priorities.
+    /// The priority level at which the queue stores a message: its priority property, capped at the
+    /// queue's highest priority. `None` if the message has no such property, or the queue has no
+    /// priorities.
     pub(crate) fn level(&self, priority: Option<u8>) -> Option<u8> {
         let max = match self.kind {
             Kind::Classic => self.settings.priority_max?,
@@ -131,8 +137,9 @@ impl Config {
         priority.map(|priority| priority.min(max))
     }
 
-    /// Whether the outcome of a publish depends on the ready messages, because of a length limit or
-    /// deduplication. If so, all expired messages must be removed first.
+    /// Whether the outcome of a publish depends on the messages that wait for delivery, because of
+    /// a length limit or deduplication. If so, all expired messages must be removed before a
+    /// publish is applied.
     pub(crate) fn depends_on_ready(&self) -> bool {
         self.settings.len_max.is_some()
             || self.settings.bytes_max.is_some()
@@ -169,10 +176,11 @@ impl LogRef {
     }
 }
 
-/// What the leader has to do after the machine has applied a command. An effect can be performed
-/// twice or, if the leader fails, never; sessions use the sequence numbers to ignore duplicates.
+/// What the leader has to do after the machine has applied a command, usually to send something to
+/// a session. An effect can be carried out twice or, if the leader fails, never; sessions use the
+/// sequence numbers to ignore duplicates.
 ///
-/// The leader must perform the effects before it deletes the log entries that
+/// The leader must carry out the effects before it deletes the log entries that
 /// [`MessageMachine::take_freed`] returns: a basic.get without acknowledgement delivers a message
 /// that the queue has already removed.
 #[derive(Clone, Debug, PartialEq)]
@@ -185,8 +193,9 @@ pub enum Effect {
         /// The sequence number of the last applied command.
         upto: u64,
     },
-    /// The queue refused these publishes, or could not decode these commands. Sent again with every
-    /// [`Effect::Applied`] until the session has acknowledged it with a `RepliesReceived` command.
+    /// The queue refused these publishes, or could not decode these commands. The refusal is sent
+    /// again with every [`Effect::Applied`] until the session has acknowledged it with a
+    /// `RepliesReceived` command.
     Refused {
         /// The session whose commands were refused.
         session: SessionId,
@@ -226,7 +235,7 @@ pub enum Effect {
         acquired: u32,
         /// How many earlier deliveries of the message failed.
         failed: u32,
-        /// What consumers have added to the message.
+        /// The annotations that consumers have added to the message (AMQP 1.0 outcome `modified`).
         modified: Option<Modified>,
         /// Where the message is in the log.
         log_ref: LogRef,
@@ -254,12 +263,15 @@ pub enum Effect {
         /// The session's number for the consumer.
         consumer: u32,
     },
-    /// The queue was deleted, has expired, or was auto-deleted. Only its dead letters are left.
+    /// The queue was deleted, has expired, or was auto-deleted. All that is left are the
+    /// dead-lettered messages that it still has to forward to their target queues.
     QueueEnded,
-    /// The machine does not keep the message at this place in the log: its driver passes it on.
+    /// Hands the message at this place in the log to the leader's driver code, which distributes it
+    /// to subscribers. The machine does not keep the message. Only the MQTT inbox has this effect.
     FanOut(LogRef),
-    /// The machine leaves a call to its driver, which has to answer it. The effect may be repeated
-    /// until the driver has answered.
+    /// Hands a session's protocol-specific request (a *call*) to the leader's driver code, which
+    /// has to answer it in place of the machine. The effect may be repeated until the driver has
+    /// answered.
     Called {
         /// The session that has sent the call.
         session: SessionId,
@@ -270,7 +282,7 @@ pub enum Effect {
     },
 }
 
-/// What every machine knows of a session.
+/// What every state machine records about a session that sends it commands.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Session {
     pub(crate) id: SessionId,
@@ -285,7 +297,8 @@ pub(crate) struct Session {
     pub(crate) consumers: BTreeMap<u32, u32>,
 }
 
-/// The state that every machine has.
+/// The state that every kind of queue state machine has: settings, sessions, consumers, dead
+/// letters, backup snapshots and counters.
 ///
 /// Inside a machine, a session or a consumer is named by its *slot*: a small number that is reused,
 /// and can differ between replicas.
@@ -297,7 +310,8 @@ pub struct Base {
     pub declared: Config,
     /// The version of `config`; 0 if `config` equals `declared`.
     pub config_version: u64,
-    /// Whether the queue was deleted. Only its dead letters are left then.
+    /// Whether the queue was deleted. All that is left then are the dead-lettered messages that it
+    /// still has to forward.
     pub ended: bool,
     /// The user who has deleted the queue; empty if the broker has. This only labels an event, so
     /// snapshots leave it out.
@@ -310,12 +324,15 @@ pub struct Base {
     pub live_entries: LiveEntries,
     /// The most recently ended sessions, oldest first.
     pub(crate) ended_sessions: VecDeque<SessionId>,
-    /// For each node, the newest session that ended because the node was down. The node's process
-    /// may still run, and send a session's first batch again: it must not be applied a second time,
-    /// for that session or an older one.
+    /// For each node, the newest session that was ended because the node was reported as down. The
+    /// node's process may in fact still run, and resend the first batch of that session or of an
+    /// older one. Such a batch must not be applied a second time.
     ended_with_node: BTreeMap<NodeId, SessionId>,
+    /// The dead-lettered messages that this queue still has to forward to their target queues.
     pub(crate) dead_letters: DeadLetters,
+    /// The messages that were received from other queues, in order to drop duplicates.
     pub(crate) received_origins: ReceivedOrigins,
+    /// The de-duplication keys of recently accepted messages.
     pub(crate) recent_keys: RecentKeys,
     /// The term of the last entry; 0 before the first one.
     pub term: u64,
@@ -325,9 +342,10 @@ pub struct Base {
     pub clock_lag: ClockLag,
     /// The highest format version that the machine has seen.
     version: u16,
-    /// During a salvage, the index of the lost log entry that began it: see [`loss`].
+    /// During a salvage, the index of the lost log entry that began it. A *salvage* replays only
+    /// the sessions' publishes and calls from the log after such an entry: see [`loss`].
     pub salvage_since: Option<u64>,
-    /// What the queue has lost since it was created.
+    /// The log entries and messages that the queue has lost since it was created.
     pub losses: Losses,
     /// Event counts since the queue was created.
     pub totals: Totals,
@@ -337,7 +355,8 @@ pub struct Base {
     pub local_totals: LocalTotals,
     /// The snapshots of the backups in progress, by their ids.
     pub(crate) backups: BTreeMap<u64, BackupSnapshot>,
-    /// The changes of backup snapshots that wait for the end of the entry that is being applied.
+    /// The commands to open, close or release backup snapshots. They take effect at the end of the
+    /// log entry that is being applied.
     pub(crate) backup_changes: Vec<queue::ChangeBackup>,
 }
 
@@ -384,19 +403,21 @@ impl Base {
         }
     }
 
-    /// Notes that the cluster uses at least this format version. A command can show that before the
-    /// entries do, if its sender has heard of the switch before the leader.
+    /// Notes that the cluster uses at least this format version. A command can reveal a new version
+    /// before the log entries carry it, if the command's sender has heard of the upgrade before the
+    /// leader.
     pub(crate) fn require_version(&mut self, version: u16) {
         self.version = self.version.max(version);
     }
 
-    /// Whether the machine has no message, de-duplication key or backup snapshot. Any of these can
-    /// depend on the time without being the next deadline.
+    /// Whether nothing in the machine depends on the time: it has no message, de-duplication key or
+    /// backup snapshot. Any of these can depend on the time even if the machine reports no next
+    /// deadline.
     pub(crate) fn is_timeless(&self) -> bool {
         self.live_entries.len() == 0 && self.recent_keys.is_empty() && self.backups.is_empty()
     }
 
-    /// The version and the time of the last applied entry.
+    /// The format version, the time and the clock lag of the last applied log entry.
     pub fn stamp(&self) -> Stamp {
         Stamp {
             version: self.version,

@@ -1,4 +1,5 @@
-//! The part of a session that talks to one queue.
+//! The part of a session that talks to one queue. A *session* is a client's life in the broker,
+//! whatever its protocol.
 //!
 //! ```text
 //! channel --publish/settle/request--> current batch --seal--> unapplied batches --next_send--> leader
@@ -12,8 +13,13 @@
 //!
 //! This file has the sending side; `client/events.rs` handles what the queue sends back.
 //!
-//! A leader sends some deliveries before they are committed. The session sends receipts for them:
-//! see `client/early_receipts.rs`.
+//! A leader sends some deliveries *early*, before they are committed. The session reports that it
+//! has them with *receipts*, which the next leader collects in a *handover*: see
+//! `client/early_receipts.rs`.
+//!
+//! To *seal* a batch is to complete and encode it. A *resync* is a request to the leader to repeat
+//! missed deliveries. A *grant* replaces a consumer's credit, and an *allowance* is a consumer's
+//! share of its channel's prefetch limit.
 //!
 //! Consumers of a stream do not use the queue's log. `client/stream.rs` keeps their position and
 //! credit, and sends both to the leader beside the batches.
@@ -39,7 +45,7 @@ use self::stream::StreamReader;
 use crate::base::REFUSED_WINDOW;
 
 /// The maximum number of batches in flight: sent to the queue and not answered yet. They can all be
-/// in its mailbox.
+/// in the queue's mailbox at once.
 const SENT_BATCHES_MAX: usize = 128;
 /// The maximum number of batches in flight while deliveries keep arriving. Above
 /// `SENT_BATCHES_MAX`, each new delivery allows one more batch, because it shows that the leader is
@@ -49,8 +55,8 @@ pub const PACED_BATCHES_MAX: usize = 768;
 /// The maximum total size of the batches in flight, unless the queue gives less credit. A single
 /// larger batch is still sent.
 const SENT_BYTES_MAX: usize = 4 << 20;
-/// A batch is sealed at this size. Many batches fit in one log entry, and the queue can put other
-/// sessions' batches between them.
+/// A batch of commands is completed at this size in bytes. Many batches fit in one log entry, and
+/// the queue can put other sessions' batches between them.
 pub const BATCH_BYTES_MAX: usize = 64 << 10;
 /// The highest number of commands in a batch.
 const BATCH_COMMANDS_MAX: u32 = 256;
@@ -62,8 +68,8 @@ const DOUBLINGS_MAX: u8 = 3;
 /// While deliveries keep arriving, the queue's confirms and replies may be delayed behind them. The
 /// session then waits up to this much longer before it asks for deliveries again.
 const ARRIVING_MS: u64 = 5_000;
-/// The minimum interval between two retransmissions of unapplied batches, and between two resync
-/// requests.
+/// The minimum interval between two retransmissions of unapplied batches, and between two requests
+/// to repeat deliveries.
 const REPEAT_MS: u64 = 250;
 /// The encoded size of one range of message numbers in a settlement.
 const SETTLED_RANGE_BYTES: usize = 12;
@@ -97,7 +103,8 @@ pub enum RequestKind {
     Use,
     /// Delete the queue.
     Delete,
-    /// A protocol's call, with a number that the protocol has chosen.
+    /// A request that only one kind of state machine understands (a *call*). The protocol chooses
+    /// the number, and recognizes the reply by it.
     Call(u8),
 }
 
@@ -106,11 +113,10 @@ pub enum RequestKind {
 pub enum NackCause {
     /// This queue has refused the publish, because of a length limit.
     Full(GroupId),
-    /// This queue has crashed, or has not answered in time. If the group is the metadata's: no
-    /// route was found, by bindings that may be outdated.
+    /// This queue has crashed, or has not answered in time. If the id is that of the metadata's
+    /// Raft group instead, the publish found no route, but the node's bindings may be outdated.
     Unavailable(GroupId),
     /// All queues that the publish was routed to were deleted before they confirmed it.
-    /// All its queues were deleted before they confirmed it.
     Deleted,
 }
 
@@ -133,19 +139,22 @@ pub enum QueueNotice {
     TimedOut(ChannelId, RequestKind),
     /// The queue has cancelled a consumer that did not settle a message in time.
     ConsumerTimedOut(u32),
-    /// This consumer with link credit has held the messages with these numbers for too long.
+    /// This AMQP 1.0 link has left the messages with these numbers unsettled for too long, and the
+    /// session must release them.
     Overdue(u32, Vec<u64>),
-    /// This consumer has used up its allowance, and the queue has more messages ready for it.
+    /// This consumer has used up its share of the channel's prefetch limit, and the queue has more
+    /// messages ready for it.
     MoreWaits(u32),
-    /// The answer to this consumer's [grant](QueueClient::grant), with the number of ready
-    /// messages.
+    /// The queue has answered this consumer's credit update ([grant](QueueClient::grant)). The
+    /// second value is the number of ready messages.
     Granted(u32, u64),
-    /// Whether this consumer with link credit is the single active one.
+    /// Says whether this AMQP 1.0 link is the queue's single active consumer.
     Active(u32, bool),
     /// The queue has lost this session, because this node was wrongly counted as dead. The
     /// connection must be closed.
     Forgotten,
-    /// A protocol's machine has sent the session a notice that is not the reply to a request.
+    /// A state machine has sent the session an encoded, protocol-specific message that is not the
+    /// reply to a request.
     Unsolicited(Bytes),
 }
 
@@ -208,7 +217,8 @@ impl Unconfirmed {
         }
     }
 
-    /// Whether `next` continues this run without a gap, so that both can be stored as one.
+    /// Whether `next` directly follows these publishes, on the same channel and at the same time,
+    /// so that both can be stored as one range.
     #[inline]
     fn is_continued_by(&self, next: &Self) -> bool {
         let len = u64::from(self.len);
@@ -228,7 +238,8 @@ impl Unconfirmed {
 /// A request that waits for the queue's reply.
 #[derive(Clone, Copy, Debug)]
 struct PendingRequest {
-    /// The sequence number of the request's command, or the number of a read.
+    /// The sequence number of the request's command. A request that bypasses the log (a *read*) has
+    /// its own number here instead.
     seq: u64,
     kind: RequestKind,
     channel: ChannelId,
@@ -243,14 +254,15 @@ struct PendingRequest {
 struct Consumer {
     /// The number of the delivery that is expected next. Deliveries are numbered from 1.
     next_delivery: u64,
-    /// How many deliveries were lost with their messages. The queue has counted them, and the
-    /// protocol has not.
+    /// How many deliveries never arrived because the queue has lost their messages. The queue's
+    /// delivery numbers include them, and the client's do not.
     lost_deliveries: u64,
     /// Set once the queue has confirmed the consumer's start.
     attached: Option<Attached>,
     /// The prefetch limit; 0: none.
     prefetch: u32,
-    /// Whether the consumer's deliveries are chunks of a stream.
+    /// Whether each delivery to the consumer is a chunk of several stream messages, as in the
+    /// stream protocol.
     has_chunks: bool,
     /// The position and credit of a stream consumer, once it has started.
     reader: Option<StreamReader>,
@@ -279,11 +291,13 @@ impl Consumer {
 #[derive(Clone, Copy, Debug)]
 struct EndedConsumer {
     id: u32,
-    /// Deliveries with lower numbers were passed on or requeued already.
+    /// The number of the delivery that is expected next. Those with lower numbers were passed on or
+    /// requeued already.
     next_delivery: u64,
 }
 
-/// Identifies one leadership of the queue. Of two, the greater is the later.
+/// Identifies one leader of the queue, as (recovery epoch, term). Of two values, the greater
+/// belongs to the later leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct LeaderTerm {
     recovery_epoch: u64,
@@ -291,7 +305,7 @@ struct LeaderTerm {
 }
 
 impl LeaderTerm {
-    /// The leadership during which `events` were sent.
+    /// The recovery epoch and the term of the leader that sent `events`.
     #[inline]
     fn from_events(events: &Events) -> Self {
         Self {
@@ -319,8 +333,8 @@ enum ResyncPurpose {
     GrantCredit,
 }
 
-/// The latest resync request or credit grant for stream consumers, while the leader has not
-/// answered it.
+/// The latest request to repeat deliveries, or the latest credit for stream consumers, while the
+/// leader has not answered it.
 #[derive(Clone, Copy, Debug)]
 struct PendingResync {
     /// The number of the request.
@@ -346,7 +360,7 @@ pub struct QueueClient {
     current_batch: Option<BatchWriter>,
     /// The latest settlements, which are collected in order to become one command.
     settlements: Option<UnwrittenSettlements>,
-    /// The sealed batches that the queue has not applied or not fully answered, in their order.
+    /// The completed batches that the queue has not applied or not fully answered, in their order.
     unapplied: VecDeque<SealedBatch>,
     /// The total size of `unapplied`.
     unapplied_bytes: usize,
@@ -354,7 +368,7 @@ pub struct QueueClient {
     sent_batches: usize,
     /// The total size of the sent batches.
     sent_bytes: usize,
-    /// The limit for `sent_bytes`.
+    /// The most bytes that the queue lets this session have in flight: the limit for `sent_bytes`.
     credit_bytes: usize,
     /// Whether a classic queue may deliver the messages of the next batches before they are
     /// committed.
@@ -364,46 +378,54 @@ pub struct QueueClient {
 
     /// The publishes that wait for a confirm, oldest first.
     unconfirmed: VecDeque<Unconfirmed>,
-    /// Whether refusals were received that the client has not acknowledged to the queue yet.
+    /// Whether refusals of publishes have arrived that the session has not acknowledged to the
+    /// queue yet.
     refusals_received: bool,
     /// The requests that wait for a reply, in the order of their sequence numbers.
     requests: VecDeque<PendingRequest>,
+    /// The requests for counts and the basic.gets that the leader answers without its log.
     reads: Reads,
 
     consumers: FxHashMap<u32, Consumer>,
     /// The consumers that have ended most recently, oldest first.
     ended_consumers: VecDeque<EndedConsumer>,
-    /// The consumers whose latest grant is in no batch yet.
+    /// The consumers whose latest credit update is not written to a batch yet.
     unwritten_grants: BTreeSet<u32>,
-    /// The consumers whose latest allowance waits for its answer, each with the time it was set.
+    /// The consumers whose latest share of the channel's prefetch limit the queue has not
+    /// acknowledged yet, each with the time at which it was set.
     unanswered_allowances: BTreeMap<u32, u64>,
-    /// The consumers about whose credit the queue has sent something that is not reported yet.
+    /// The consumers for which the queue has answered a credit update or said whether they are
+    /// active, and for which no `QueueNotice` has reported that yet.
     unreported_credits: BTreeSet<u32>,
 
-    /// Whether the queue keeps a client's id or subscriptions for this session. Then even an idle
-    /// session has to find out whether the queue has ended it with its node, which a resync does.
+    /// Whether the queue may keep a client id or subscriptions for this session, because the
+    /// session has sent it a `Call`. Then even an idle session sends resync requests, to find out
+    /// whether the queue has ended it because its node was reported as down.
     is_registered: bool,
-    /// Whether to send a resync request.
+    /// Whether the leader must be asked to repeat missed deliveries (a *resync*).
     needs_resync: bool,
-    /// Whether deliveries were skipped or left out of a resync, and the session has not requested
-    /// them again yet.
+    /// Whether deliveries were skipped because the client did not read, or the leader has left some
+    /// out of its repetition, and the session has not requested them again yet.
     is_behind: bool,
-    /// The latest resync request or stream credit that was not answered.
+    /// The latest request to repeat deliveries, or the latest stream credit, that the leader has
+    /// not answered.
     pending_resync: Option<PendingResync>,
     /// The number of resync requests and stream credit requests so far.
     resyncs: u64,
     /// Whether the queue is known to be a stream. Then settlements only give credit.
     is_stream: bool,
-    /// How many messages this node's replica has delivered since the last resync request, which
-    /// reports them as [`queue::Resync::delivered_locally`].
+    /// How many stream messages this node's replica has delivered since the last resync request.
+    /// The next request reports them as [`queue::Resync::delivered_locally`].
     delivered_locally: u64,
 
-    /// The early deliveries that were accepted since the last command.
+    /// The receipts for the uncommitted deliveries that were accepted since the last command. They
+    /// are sent ahead of the next command.
     receipts: Vec<queue::EarlyReceipt>,
-    /// The latest leader that has told the session of a handover. Early deliveries from earlier
-    /// leaders are refused.
+    /// The latest new leader that has asked the session for its uncommitted deliveries. Uncommitted
+    /// deliveries from earlier leaders are refused.
     fence: LeaderTerm,
-    /// The leadership in which the handover began that the session has answered last.
+    /// The recovery epoch and term of the last handover that the session has answered, so that it
+    /// answers each only once.
     answered_handover: LeaderTerm,
 
     /// When the queue last reported progress, or the client started to send after a pause.
@@ -414,12 +436,13 @@ pub struct QueueClient {
     has_new_delivery: bool,
     /// When the client last began to send its unapplied batches again.
     rewound_ms: u64,
-    /// When the last resync request was made; 0 if there was none.
+    /// When the leader was last asked to repeat deliveries; 0 if it never was.
     resynced_ms: u64,
-    /// How often batches or resync requests were repeated since the queue has last answered or got
-    /// a new leader.
+    /// The exponent of the back-off: how often batches or resync requests were repeated since the
+    /// queue has last answered or got a new leader.
     repeats: u8,
-    /// Since when the queue has reported fewer applied commands than it did before.
+    /// Since when the queue has reported fewer applied commands than it did before, which may mean
+    /// that it has lost the session.
     forgotten_since_ms: Option<u64>,
 }
 
@@ -442,7 +465,7 @@ impl QueueClient {
         self.requests.shrink_to_fit();
     }
 
-    /// The queue's group.
+    /// The id of the queue's Raft group.
     #[inline]
     pub fn group(&self) -> GroupId {
         self.group
@@ -489,9 +512,10 @@ impl QueueClient {
         self.publish_copy(message, None, confirm, now_ms);
     }
 
-    /// Adds a publish to the current batch. `broadcast` is the message's number if it goes to
-    /// several queues as a [broadcast](BatchWriter::broadcast). If the publisher wants a confirm,
-    /// `confirm` is its channel and the confirm number.
+    /// Adds a publish to the current batch. If the message goes to several queues as a
+    /// [broadcast](BatchWriter::broadcast), `broadcast` is the number by which a node recognizes
+    /// its copies. If the publisher wants a confirm, `confirm` is its channel and the confirm
+    /// number.
     pub fn publish_copy(
         &mut self,
         message: &Publish<'_>,
@@ -573,8 +597,8 @@ impl QueueClient {
         true
     }
 
-    /// Adds a command that settles and changes messages. The queue applies it after all earlier
-    /// settlements.
+    /// Adds a command for the AMQP 1.0 outcome `modified`, which settles messages and may annotate
+    /// or delay them. The queue applies it after all earlier settlements.
     pub fn modify(&mut self, modify: queue::Modify, now_ms: u64) {
         self.write_settlements(now_ms);
         let size = prost::Message::encoded_len(&modify);
@@ -606,8 +630,8 @@ impl QueueClient {
         }
     }
 
-    /// Adds a request, whose reply is reported as a [`QueueNotice`] for `channel` and `kind`. The
-    /// queue applies earlier settlements before it.
+    /// Adds a command that the queue replies to. The reply is reported as a [`QueueNotice`] for
+    /// `channel` and `kind`. The queue applies earlier settlements before the command.
     pub fn ask(
         &mut self,
         channel: ChannelId,
@@ -657,8 +681,8 @@ impl QueueClient {
         self.push_command(now_ms, 0, |batch| batch.push(&Command::Written(report)));
     }
 
-    /// Writes pending settlements and grants, and completes the current batch so that it can be
-    /// sent.
+    /// Completes the current batch so that it can be sent, after adding the pending settlements and
+    /// credit updates to it.
     pub fn seal(&mut self, now_ms: u64) {
         self.write_settlements(now_ms);
         self.write_grants(now_ms);
@@ -707,7 +731,7 @@ impl QueueClient {
         });
     }
 
-    /// Whether a sealed batch waits to be sent.
+    /// Whether a completed batch of commands waits to be sent to the queue.
     #[inline]
     pub fn has_unsent(&self) -> bool {
         self.sent_batches < self.unapplied.len()
@@ -754,7 +778,8 @@ impl QueueClient {
         };
         let too_many_batches = self.sent_batches >= batches_max;
         let too_many_bytes = self.sent_bytes + batch.bytes.len() > self.credit_bytes;
-        // The queue forgets refusals that are further back than this window.
+        // The queue forgets a refusal once the session is `REFUSED_WINDOW` commands beyond it, so
+        // the session must not get that far ahead.
         let too_many_commands = batch.last_seq - oldest_seq >= REFUSED_WINDOW;
         // One batch may always be in flight, however large it is.
         if self.sent_batches > 0 && (too_many_batches || too_many_bytes || too_many_commands) {
@@ -789,8 +814,9 @@ impl QueueClient {
         }
     }
 
-    /// Sends everything unapplied again, and requests missed deliveries. Must be called when the
-    /// queue has a new leader, or messages between the two nodes may have been lost.
+    /// Marks all unapplied batches to be sent again, and schedules a request for missed deliveries.
+    /// Must be called when the queue has a new leader, or messages between the two nodes may have
+    /// been lost.
     pub fn rewind(&mut self, now_ms: u64) {
         self.repeats = 0;
         self.give_up_sent_reads(now_ms);
@@ -872,8 +898,8 @@ impl QueueClient {
         if self.is_silent(waiting_since_ms, now_ms) {
             self.rewind(now_ms);
         } else {
-            // While deliveries arrive, the missed ones need not be requested. But a batch may be
-            // lost all the same.
+            // Deliveries still arrive, so there is no need to ask for missed ones. But a batch may
+            // be lost all the same.
             self.mark_all_unsent(now_ms);
         }
         self.repeats = repeats;
@@ -884,9 +910,9 @@ impl QueueClient {
         SILENCE_MS << self.repeats.min(DOUBLINGS_MAX)
     }
 
-    /// Frees the memory of all unapplied publishes, and reports the unconfirmed ones as refused.
-    /// The queue can still apply those that it has received. Only for a client that sends nothing
-    /// but publishes.
+    /// Gives up all publishes that the queue has not applied: frees their memory, and reports the
+    /// unconfirmed ones as refused. The queue can still apply those that it has received. Only for
+    /// a `QueueClient` that sends nothing but publishes.
     pub fn discard_publishes(&mut self, now_ms: u64, out: &mut Vec<QueueNotice>) {
         self.seal(now_ms);
         for run in self.unconfirmed.drain(..) {
@@ -912,8 +938,8 @@ impl QueueClient {
         now_ms >= last_sign_of_life_ms + self.silence_ms()
     }
 
-    /// Ends all pending publishes and requests. Must be called when the queue was deleted, or has
-    /// crashed before the session sent anything to it.
+    /// Reports all pending publishes and requests as failed. Must be called when the queue was
+    /// deleted, or has crashed before the session sent anything to it.
     pub fn end(self, has_crashed: bool, out: &mut Vec<QueueNotice>) {
         for run in self.unconfirmed {
             if has_crashed {
@@ -945,8 +971,9 @@ impl QueueClient {
         !self.is_all_applied() || self.has_requests() || !self.consumers.is_empty()
     }
 
-    /// Lets `push` add a command of about `size_hint` bytes to the current batch, and returns its
-    /// sequence number. Starts a new batch if the current one is full.
+    /// Adds a command of about `size_hint` bytes to the current batch, and returns its sequence
+    /// number. The closure `push` writes the command. Starts a new batch if the current one is
+    /// full.
     fn push_command(
         &mut self,
         now_ms: u64,

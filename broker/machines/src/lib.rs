@@ -1,4 +1,5 @@
-//! The state machines that Raft groups replicate, and the part of a session that talks to them.
+//! The state machines that Raft groups replicate, and the client through which a session talks to a
+//! queue's machine. A *session* is a client's life in the broker, whatever its protocol.
 //!
 //! Nothing here uses an actor, an async runtime, a socket, a store or a clock.
 //!

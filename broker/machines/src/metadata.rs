@@ -5,6 +5,10 @@
 //! local read. It is pure: no clock, no randomness, no IO. It knows nothing of Raft, connections or
 //! messages.
 //!
+//! A *change* is a command of this machine, and its *proposer* is the node that submits it to the
+//! log. The *catalog* is the machine's state at one log position. An *incarnation* is one lifetime
+//! of a node's process. A queue's *group id* is the id of its Raft group.
+//!
 //! ```text
 //! connection -> Change -> log -> MetadataMachine::apply -> Effect ... on every node
 //!                                        |
@@ -156,7 +160,8 @@ impl Machine for MetadataMachine {
         Ok(())
     }
 
-    /// No applied log entry has to be kept, because the state never refers to log entries.
+    /// Always false: no log entry has to be kept once it is applied, because the metadata never
+    /// refer to log entries.
     fn is_live(&self, _index: u64) -> bool {
         false
     }

@@ -8,8 +8,13 @@
 //!                 dead letter: expired, over a limit, refused by consumers -> sent to its targets: removed
 //! ```
 //!
-//! The leader of a durable queue delivers some messages before the deliveries are committed: see
-//! `queue/preview.rs`. The next leader finds out who holds them: see `queue/handover.rs`.
+//! The leader of a durable queue delivers some messages *early*, before the deliveries are
+//! committed: see `queue/preview.rs`. Its *lease* says how many. The next leader finds out who
+//! holds these messages in a *handover*: see `queue/handover.rs`.
+//!
+//! A *message group* is the messages with the same key. It *holds up* its ready messages while too
+//! many of its others are unsettled. A *slot* is the index of a session or a consumer in the
+//! machine.
 //!
 //! Invariants, after every command:
 //! - A message is in exactly one state: ready, delayed (a retry that waits), unacked, dead letter,
@@ -61,13 +66,14 @@ use crate::base::{
     TREE_ENTRY, TakeBack, Verdict, apply_shared_system_command, repeat_shared_reply,
 };
 
-/// The size limit for what a leader adds to an entry at once, in a queue without message groups.
+/// The most bytes that a leader adds to a log entry at once, in a queue without message groups.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// While an unused queue waits for its `x-expires`, its leader writes an entry in each quarter of
-/// that time, but not more often than this. The entries show that the queue could have been used.
+/// While an unused queue waits for its `x-expires`, its leader writes a log entry in each quarter
+/// of that time, but at most once in this many milliseconds. These *idle checks* show that the
+/// queue had a working leader, and so could have been used.
 const IDLE_CHECK_MIN_MS: u64 = 5_000;
-/// If such an entry is more than this many milliseconds late, the leader's process was frozen or
-/// its host suspended.
+/// If the periodic log entry of an unused `x-expires` queue is more than this many milliseconds
+/// late, the leader's process was frozen or its host suspended.
 const IDLE_CHECK_LATE_MS: u64 = 2_000;
 
 /// A message that was delivered and is not settled.
@@ -94,7 +100,8 @@ impl Unacked {
     /// Marks a message that was delivered by a basic.get and not to a consumer.
     const GET: u32 = u32::MAX;
 
-    /// Whether the message is an orphan: its publish was lost, so it has no place in the log. See
+    /// Whether the message is an orphan: it was delivered before its publish was committed, and the
+    /// publish was then lost with the leader. So it has no place in the log. See
     /// `queue/handover.rs`.
     #[inline]
     const fn is_orphan(&self) -> bool {
@@ -122,11 +129,11 @@ struct Receiver {
     /// The number of messages that were delivered to the session and are not settled.
     #[serde(skip)]
     unacked: u64,
-    /// Whether the session has started a consumer or sent a basic.get, so that it may be sent early
-    /// deliveries.
+    /// Whether the session has started a consumer or sent a basic.get. Only such a session may be
+    /// sent deliveries before they are committed.
     is_receiver: bool,
-    /// The term of the handover that the session has not answered with `Fenced` yet; 0 if there is
-    /// none.
+    /// The term in which a new leader has asked the session for its uncommitted deliveries (a
+    /// *handover*), until the session has answered with `Fenced`; 0 if no answer is outstanding.
     unfenced_term: u64,
 }
 
@@ -173,18 +180,21 @@ pub struct QueueMachine {
     /// When the queue was last used, in milliseconds since 1970. 0 before the first entry, and if
     /// the queue does not expire.
     last_used_ms: u64,
-    /// What the leader of the last entry's term may have delivered early.
+    /// Which messages the leader of the last entry's term may deliver before the deliveries are
+    /// committed.
     lease: queue::Lease,
-    /// Leaders before this term may have delivered messages whose publishes were lost.
+    /// Leaders before this term may have delivered messages whose publishes were then lost. A
+    /// message that was first sent to such a leader, and is resent, is marked as redelivered.
     doubted_term: u64,
+    /// Set while a new leader finds out who holds the previous leader's uncommitted deliveries.
     handover: Option<Box<Handover>>,
     /// No acknowledgement timeout can pass before this time, in milliseconds since 1970; 0 if no
     /// delivery has a timeout.
     next_timeout_ms: u64,
-    /// How many more expired messages this entry can remove.
+    /// How many more expired messages the log entry that is being applied may remove.
     expired_left: usize,
-    /// For `local_totals`: the unacked messages that their sessions acknowledge in place of the
-    /// clients.
+    /// The numbers of the unacked messages from a no-ack basic.get, which the session acknowledges
+    /// in place of the client. Only needed for `local_totals`.
     acked_by_sessions: BTreeSet<u64>,
 }
 
@@ -197,14 +207,16 @@ impl QueueMachine {
         }
     }
 
-    /// Whether messages are ready, but their message groups hold them all up.
+    /// Whether messages are ready, but none can be delivered because each waits for others of its
+    /// message group to be settled.
     #[inline]
     fn is_held_up(&self) -> bool {
         !self.ready.is_empty() && !self.has_next()
     }
 
-    /// Whether so many messages have expired that the leader must remove them in entries of their
-    /// own, before a command that would have to remove them all at once.
+    /// Whether the leader must hold commands back, and first remove expired messages in log entries
+    /// with only a `Tick`. That is so if very many have expired, and a command would have to remove
+    /// them all at once.
     fn needs_ticks_first(&self, now_ms: u64, reads_messages: &dyn Fn() -> bool) -> bool {
         if self.handover.is_some() {
             return false;
@@ -219,7 +231,7 @@ impl QueueMachine {
     /// Asserts what must hold after every entry, as far as that takes constant time. The tests
     /// recount everything.
     fn assert_invariants(&self) {
-        // Unacked messages may be orphans, which are in no entry.
+        // Unacked messages are left out, because one whose publish was lost is in no log entry.
         let stored = self.ready.len() + self.delayed.len() + self.base.dead_letters.len();
         assert!(
             stored == 0 || self.base.live_entries.len() > 0,
@@ -334,9 +346,9 @@ impl Rules for QueueMachine {
             return None;
         }
 
-        // The timer requests only one entry per second for the same deadline. So if expired
-        // messages are left, move the deadline forward after each entry, to get the next entry at
-        // once.
+        // The leader's timer requests only one log entry per second for the same deadline. So an
+        // overdue deadline is moved to just after the last entry. It then changes with each entry,
+        // and the next entry follows at once while expired messages are left.
         let earliest_ms = self.base.now_ms + 1;
         let next_expiry = self.attribute_index.next_expiry();
         let expiry_ms = next_expiry.map(|(due_ms, _)| due_ms.max(earliest_ms));
@@ -363,8 +375,9 @@ impl Rules for QueueMachine {
         } else {
             AllowedCommands::All
         };
-        // Message groups take a backlog's messages from many entries in turn, and each entry is
-        // read from the disk as a whole. So their entries stay small.
+        // Message groups deliver a backlog out of order, so its messages come from many log
+        // entries, and each entry is read from the disk as a whole. So such a queue keeps its
+        // entries small.
         let bytes_max = if self.message_groups().is_some() {
             NextEntry::DEFAULT.bytes_max
         } else {
@@ -389,7 +402,8 @@ impl Rules for QueueMachine {
         Verdict::Accepted
     }
 
-    /// Purges the message group whose key is the request.
+    /// Purges a message group, which is the only `Call` command that a queue knows. `request` is
+    /// the key of the message group.
     fn call(
         &mut self,
         slot: Option<u32>,
@@ -399,7 +413,7 @@ impl Rules for QueueMachine {
         out: &mut Vec<Effect>,
     ) -> Result<Verdict, Malformed> {
         let key = str::from_utf8(request).map_err(|_| Malformed)?;
-        // A salvage cannot tell which messages were ready.
+        // During a salvage (see `base/loss.rs`), the machine cannot tell which messages were ready.
         if self.base.salvage_since.is_none() {
             self.purge_message_group(key);
         }
@@ -488,9 +502,10 @@ impl Rules for QueueMachine {
     }
 
     /// Delivers ready messages to consumers with credit, then removes expired messages and those
-    /// that exceed a limit. Last, it answers grants.
+    /// that exceed a length limit. Last, it answers the consumers' credit updates.
     #[inline]
     fn after_command(&mut self, out: &mut Vec<Effect>) {
+        // A handover ends as soon as its last session has answered or ended.
         if let Some(handover) = &self.handover
             && handover.awaited.is_empty()
         {
@@ -506,7 +521,7 @@ impl Rules for QueueMachine {
     }
 
     fn reconfigure(&mut self, config: &Config) {
-        // Messages that have already expired go where the old settings say.
+        // Messages that have already expired are dead-lettered according to the old settings.
         self.expire_all();
 
         let new = &config.settings;
@@ -524,8 +539,8 @@ impl Rules for QueueMachine {
     }
 
     fn clear(&mut self) -> u64 {
-        // Messages whose death was only put off, by a handover or by the limit for one entry, still
-        // become dead letters.
+        // Messages that are expired or over a length limit are still dead-lettered. Their removal
+        // may only have been put off, by a handover or by the limit for one log entry.
         self.handover = None;
         self.expire_all();
         self.enforce_limits();
@@ -593,7 +608,8 @@ impl Rules for QueueMachine {
         }
     }
 
-    /// Tells a session of the handover that it has not answered, if there is one.
+    /// Repeats a new leader's request that the session report its uncommitted deliveries (a
+    /// *handover*), if the session has not answered it yet.
     #[inline]
     fn remind_session(&self, slot: u32, out: &mut Vec<Effect>) {
         let term = self.receivers[slot].unfenced_term;
@@ -669,7 +685,8 @@ impl Rules for QueueMachine {
             + self.receivers.0.len() * size_of::<Receiver>()
     }
 
-    /// The question is how many message groups to list, and the answer a [`MessageGroupList`].
+    /// Answers an operator's query. `question` is the number of message groups to list, and the
+    /// answer is a [`MessageGroupList`] as JSON.
     fn query(&self, question: &str) -> Option<String> {
         let count = question.parse().ok()?;
         serde_json::to_string(&self.list_message_groups(count)).ok()

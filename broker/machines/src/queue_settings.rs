@@ -42,7 +42,8 @@ pub struct Arguments {
     pub delivery_limit: Option<u32>,
     /// The number of replicas that the declaration asks for.
     pub group_size: Option<u32>,
-    /// The least number of replicas that the queue is grown to.
+    /// The least number of replicas that the queue should have; the cluster adds replicas up to
+    /// this number.
     pub target_group_size: Option<u32>,
     /// How a new queue's leader is chosen; `None`: the node's configuration decides.
     pub leader_locator: Option<LeaderLocator>,
@@ -56,8 +57,8 @@ pub struct Arguments {
     /// Whether repeated messages are dropped. Without `key_cache`, a message is a repeat while one
     /// with the same `x-deduplication-header` is in the queue.
     pub deduplicates: bool,
-    /// If this is set, a message counts as a repeat for some time after the first one with its key,
-    /// even if that has left the queue.
+    /// Configures time-limited de-duplication. If this is set, a message counts as a duplicate for
+    /// some time after the first one with its key, even if that one has left the queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_cache: Option<Box<KeyCache>>,
     /// How the queue forms message groups; `None`: it has none.
@@ -67,8 +68,8 @@ pub struct Arguments {
     pub age_max_ms: Option<u64>,
     /// The size at which a stream starts a new segment; `None`: the default.
     pub segment_bytes: Option<u64>,
-    /// For a protocol's store: the encoded `Policies` of its virtual host, which the store applies
-    /// to its parts as if they were queues. Empty for other queues.
+    /// For a protocol's store, such as MQTT's: the encoded `Policies` of its virtual host, which
+    /// the store applies to its parts as if they were queues. Empty for other queues.
     pub policies: Box<str>,
 }
 
@@ -88,7 +89,8 @@ impl Arguments {
     }
 }
 
-/// How a queue forms message groups.
+/// How a queue sorts its messages into message groups by a key, and how many of one group may be
+/// delivered at once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grouping {
     /// The part of a message that gives the key of its message group.

@@ -5,6 +5,9 @@
 //! for them, and only the sessions know their positions. Beside the index of its messages, the
 //! machine keeps what the stream protocol needs: the highest publishing id of each named producer,
 //! stored offsets, and consumer groups. Retention does not remove any of these three.
+//!
+//! A *bundle* is the messages that a stream protocol publisher sends together. They stay one
+//! publish payload, and take an offset each.
 
 mod backup;
 mod calls;
@@ -50,8 +53,8 @@ pub struct StreamMachine {
 }
 
 impl StreamMachine {
-    /// Appends the messages of a bundle, except those that its producer has published before.
-    /// Duplicates are confirmed as new messages are.
+    /// Appends the messages of a bundle (a batch from the stream protocol), except those that its
+    /// producer has published before. The duplicates are confirmed like new messages.
     ///
     /// # Errors
     ///
@@ -88,8 +91,8 @@ impl StreamMachine {
         Ok(())
     }
 
-    /// The limits for the producers' names and for the stored offsets, given the memory that a
-    /// command allows them.
+    /// The size limits for the map of named producers and for that of stored offsets. `bytes_max`
+    /// is the memory that the current command allows such a map.
     fn name_limits(&self, bytes_max: u64) -> NameLimits {
         NameLimits {
             len_max: self.base.config.bounds.names_max,
@@ -113,8 +116,8 @@ impl StreamMachine {
     }
 }
 
-/// The number of messages in a bundle whose publishing ids are at most `known_id`. The ids ascend,
-/// so these are the bundle's first messages.
+/// The number of duplicates in a bundle (a batch from the stream protocol): the messages whose
+/// publishing ids are at most `known_id`. The ids ascend, so these are the bundle's first messages.
 fn count_duplicates(stored: &Stored<'_>, append: &queue::Append, known_id: u64) -> u32 {
     let ids = append
         .ids
@@ -178,9 +181,9 @@ impl Rules for StreamMachine {
         deadlines.into_iter().flatten().min()
     }
 
-    /// A stream may never become empty, and its readers look for messages by their timestamps. So
-    /// its time catches up at once, and retention does not count the jump as age. That works only
-    /// in format versions whose log records the lag.
+    /// Allows the group's time to jump forward even if the stream has messages: a stream may never
+    /// become empty, and its readers look for messages by their timestamps. Retention does not
+    /// count the jump as age. That works only in format versions whose log records the clock lag.
     fn may_skip_time(&self) -> bool {
         let keeps_ages = self.stream.is_empty() || self.base.stamp().version >= version::CLOCK_LAG;
         keeps_ages && self.base.recent_keys.is_empty()
@@ -199,12 +202,13 @@ impl Rules for StreamMachine {
         Verdict::Accepted
     }
 
-    /// Refuses a message that cannot keep its offset.
+    /// Appends a message from a backup, and refuses it if it cannot keep its offset. Also restores
+    /// producers' publishing ids and stored offsets.
     fn restore_message(&mut self, message: &Arrival<'_>, state: &Restore) -> Verdict {
         if state.messages.is_some() {
             self.base.require_version(version::STREAM_PROTOCOL);
         }
-        // A record without messages holds names.
+        // A backup record without messages holds producers' publishing ids or stored offsets.
         if state.count() == 0 {
             return self.restore_names(&state.own);
         }
@@ -355,8 +359,8 @@ impl Rules for StreamMachine {
         }
     }
 
-    /// Tells the session again which of its consumers are the active members of their groups. The
-    /// leader's driver repeats the messages.
+    /// Tells the session again which of its consumers are the active members of their consumer
+    /// groups. The messages are repeated by the leader's stream readers, outside the machine.
     fn redeliver(&self, slot: u32, request: &queue::Resync, out: &mut Vec<Effect>) -> Redelivered {
         for requested in &request.consumers {
             if requested.credit_only {
@@ -406,7 +410,7 @@ impl Rules for StreamMachine {
         self.stream.memory() + self.sequences.memory() + self.offsets.memory()
     }
 
-    /// The question is a [`Query`].
+    /// Answers an operator's query. `question` is a [`Query`] as JSON.
     fn query(&self, question: &str) -> Option<String> {
         let query = serde_json::from_str(question).ok()?;
         self.answer_query(&query).ok()
@@ -467,12 +471,13 @@ impl Rules for StreamMachine {
         (self.sequences.memory() + self.offsets.memory()) as u64
     }
 
-    /// The backup snapshot stays empty until it is closed.
+    /// Returns an empty backup snapshot. A stream fills it only in `close_backup`.
     fn open_backup(&self, base: Base) -> AnyMachine {
         Box::new(Self::from_base(base))
     }
 
-    /// Messages leave a stream only by retention, so its present messages are the backup snapshot.
+    /// Copies the stream's index, publishing ids and stored offsets into the backup snapshot.
+    /// Messages leave a stream only by retention, so a copy at this point is enough.
     fn close_backup(&self, snapshot: &mut AnyMachine) {
         let snapshot = snapshot.expect_mut::<Self>();
         snapshot.base.require_version(self.base.stamp().version);

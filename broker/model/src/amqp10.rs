@@ -1,7 +1,7 @@
 //! The data model of AMQP 1.0: its type system, its messages, and RabbitMQ's addresses and filters.
 //!
-//! It is here and not in the codec because queues and exchanges read stored messages of this
-//! protocol. Nothing here knows a frame.
+//! The data model is here, and not in the protocol's codec, because queues and exchanges read
+//! stored AMQP 1.0 messages. Nothing here knows about frames.
 
 pub mod address;
 pub mod convert;

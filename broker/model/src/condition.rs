@@ -1,5 +1,5 @@
 //! Conditions on a message, and their evaluation. JMS selectors and the filters of AMQP 1.0 are
-//! parsed to these.
+//! both parsed into these conditions.
 //!
 //! Conditions have three truth values, as in SQL. A comparison with a missing field is unknown:
 //! neither true nor false. A message only matches if the whole condition is true.
@@ -11,7 +11,7 @@ use self::like::Like;
 
 pub(crate) mod like;
 
-/// The language of a condition. The two differ in a few rules, because they do in RabbitMQ.
+/// The language of a condition. The two languages differ in a few rules, as they do in RabbitMQ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dialect {
     /// JMS selectors. Values of all types are ordered, numbers may be infinite, and LIKE is false
@@ -72,7 +72,7 @@ pub(crate) enum Scalar<'a> {
 /// Decides a comparison such as `<=`, given how its left operand compares with its right one.
 type OrderingTest = fn(Ordering) -> bool;
 
-/// The signs of the comparisons by order, each with its test.
+/// The operator symbols of the ordering comparisons, each with the function that decides it.
 pub(crate) const ORDERINGS: [(&str, OrderingTest); 4] = [
     ("<", Ordering::is_lt),
     ("<=", Ordering::is_le),
@@ -90,8 +90,8 @@ pub(crate) enum Cost {
     Like,
 }
 
-/// The comparison of one message with conditions. A language supplies the message's fields and
-/// limits the work.
+/// The evaluation of conditions against one message. Each filter language implements it, to supply
+/// the message's fields and to limit the work.
 pub(crate) trait Evaluation<'a, F: 'a> {
     /// The language whose rules apply.
     const DIALECT: Dialect;

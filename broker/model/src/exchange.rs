@@ -4,7 +4,8 @@
 //! A [`Matcher`] holds the bindings of one exchange. Copies share their data. The exchange's actor
 //! changes a copy and then publishes it, while connections continue to route with an older one.
 //! This module knows no vhosts and no connections, and only those parts of a message that matter
-//! for routing: see [`RoutingInput`].
+//! for routing: see [`RoutingInput`]. A *target* is the destination of a binding: a queue or an
+//! exchange.
 //!
 //! An `x-delayed-message` exchange has the matcher of another type, which its arguments name. The
 //! delay itself is implemented elsewhere: a delayed message first goes to a hidden queue. An
@@ -67,8 +68,9 @@ pub enum Kind {
     JmsTopic,
     /// Delays messages, then routes them like another type.
     Delayed,
-    /// Routes like fanout, but only what its [`HopFilter`] admits. Federation links declare it at
-    /// their upstreams.
+    /// Routes like fanout, but drops the messages that have made too many federation hops or would
+    /// go in a cycle: see [`HopFilter`]. Federation links declare such an exchange at their
+    /// upstreams.
     FederationUpstream,
     /// Routes like fanout, and its queues drop repeated messages: see [`Kind::key_cache`].
     Deduplication,
@@ -117,8 +119,10 @@ impl Kind {
         matches!(self, Self::Delayed | Self::RecentHistory)
     }
 
-    /// The type whose routing rules an exchange with these arguments uses. Never [`Kind::Delayed`]:
-    /// a delayed exchange without a valid `x-delayed-type` routes like a direct one.
+    /// The type whose routing rules an exchange of this type uses, given its arguments. That is the
+    /// type itself, except that a delayed exchange names one in `x-delayed-type`. The result is
+    /// never [`Kind::Delayed`]: a delayed exchange without a valid `x-delayed-type` routes like a
+    /// direct one.
     pub fn matching(self, arguments: &Table) -> Self {
         if self != Self::Delayed {
             return self;
@@ -148,7 +152,8 @@ const HISTORY_LEN: &str = "x-recent-history-length";
 /// The number of messages that a recent-history exchange stores by default.
 const HISTORY_LEN_DEFAULT: u64 = 20;
 
-/// If this header is true, the message is not added to the history.
+/// The header by which a publisher keeps a message out of a recent-history exchange's history, by
+/// setting it to true.
 const HISTORY_NO_STORE: &str = "x-recent-history-no-store";
 
 /// The number of messages that a recent-history exchange with these arguments stores.
@@ -180,7 +185,7 @@ impl FromStr for Kind {
 /// The destination of a binding.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Target {
-    /// A queue, by the id of its group.
+    /// A queue, by its unique id, which is called its group id.
     Queue(GroupId),
     /// An exchange in the same vhost.
     Exchange(ExchangeName),
@@ -229,7 +234,7 @@ impl<'a> RoutingInput<'a> {
         Some(delay_ms.cast_unsigned().min(DELAY_MS_MAX))
     }
 
-    /// Whether the message must not be added to an exchange's history.
+    /// Whether the message's headers forbid a recent-history exchange to store it.
     pub fn is_not_stored(&self) -> bool {
         let no_store = self
             .headers
@@ -270,8 +275,8 @@ pub enum Matcher {
     /// Chooses one target by the random number that comes with the message. All targets have the
     /// same probability, even if several bindings lead to one of them.
     Random(WeightedTargets),
-    /// Matches all bound targets. The caller chooses one, because only it knows where the queues'
-    /// leaders are.
+    /// Matches all bound targets. The caller then chooses one local queue among them, because only
+    /// the caller knows where the queues' leaders are.
     LocalRandom(Targets),
     /// Matches the bindings whose selector the headers fulfil.
     JmsTopic(JmsTopic),
@@ -302,7 +307,8 @@ impl Matcher {
         }
     }
 
-    /// Adds a binding, which must not exist yet.
+    /// Adds a binding, which must not exist yet. `rank` is the binding's position among those of
+    /// the exchange, which only the hash and random exchanges use.
     pub fn bind(&mut self, routing_key: &str, arguments: &Table, target: &Target, rank: Rank) {
         match self {
             Self::Direct(direct) => direct.bind(routing_key, target),
@@ -378,9 +384,9 @@ impl Matcher {
     }
 }
 
-/// Finds the targets for each routing key. From the second key on, the targets that are found count
-/// towards the work limit, because a message can have thousands of keys that all match the same
-/// bindings.
+/// Calls `append_matches` for each of the message's routing keys, to append their targets to `out`.
+/// From the second key on, the targets that are found count towards the work limit, because a
+/// message can have thousands of keys that all match the same bindings.
 fn match_each_key(
     input: &RoutingInput<'_>,
     out: &mut Vec<Target>,

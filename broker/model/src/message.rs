@@ -4,6 +4,11 @@
 //! A stored message has the publisher's properties and body, encoded as in the publisher's
 //! protocol. [`Message`] converts them on demand. What the broker adds is stored separately, as
 //! [`annotations`].
+//!
+//! A *publish payload* is the encoded record in which a queue stores a published message: its
+//! exchange, routing key, properties, annotations and body. A *bridge* is a shovel or a federation
+//! link. A *dead letter* is a message that a queue has dead-lettered, and each time that happens is
+//! one of the message's *deaths*.
 
 use std::borrow::Cow;
 
@@ -34,14 +39,14 @@ const PERSISTENT: u8 = 2;
 const EXPIRATION_MS_MAX: i128 = 315_360_000_000;
 /// The most bytes of properties that fit into a content header frame of the default `frame_max`.
 /// AMQP 0-9-1 cannot split properties over frames. If a client of another protocol has supplied
-/// more, the largest headers are left out for AMQP 0-9-1 consumers.
+/// larger properties, the largest headers are left out for AMQP 0-9-1 consumers.
 pub const CONVERTED_LEN_MAX: usize = (128 << 10) - 20;
 
 /// A stored message of any protocol. Its methods return the properties and the body in the form of
 /// [`crate::types`].
 #[derive(Debug)]
 pub struct Message<'a> {
-    /// The parts of the publish payload, still encoded.
+    /// The parts of the stored message record, still encoded.
     pub stored: Stored<'a>,
     /// What the broker has added to the message, decoded.
     pub annotations: Annotations,
@@ -50,9 +55,11 @@ pub struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// Decodes a publish payload. Drops what a bridge or an exchange has attached for this one
-    /// queue (origin, bridge note, de-duplication key), so that it does not follow the message to
-    /// the next.
+    /// Decodes a stored message record (a publish payload).
+    ///
+    /// Drops what a shovel, a federation link or an exchange has attached only for the queue that
+    /// stores the message: its origin, bridge note and de-duplication key. These must not follow
+    /// the message to the next queue. The origin of a dead letter is kept.
     ///
     /// # Errors
     ///
@@ -102,8 +109,8 @@ impl<'a> Message<'a> {
         format::body(self.stored.format, payload.slice_ref(self.stored.body))
     }
 
-    /// The properties, with the annotations as headers. `None` if they are malformed, which
-    /// publishers cannot cause.
+    /// The message's properties, with the broker's annotations added as headers. `None` if the
+    /// stored properties are malformed, which publishers cannot cause.
     pub fn properties(&self) -> Option<Properties> {
         self.delivered_properties(None)
     }
@@ -198,8 +205,8 @@ impl<'a> Message<'a> {
     }
 }
 
-/// The note that a bridge has attached to this message for the queue that stores it. A dead letter
-/// has none.
+/// The note that a shovel or a federation link has attached to this message for the queue that
+/// stores it. Always `None` for a dead-lettered message.
 #[inline]
 pub fn bridge_note(stored: &Stored<'_>) -> Option<BridgeNote> {
     let is_dead_letter = stored.origin.is_some_and(|origin| origin.is_dead_letter());
@@ -209,8 +216,8 @@ pub fn bridge_note(stored: &Stored<'_>) -> Option<BridgeNote> {
     Annotations::decode(stored.annotations).ok()?.note
 }
 
-/// Whether an operator has replayed this message: into its present queue, or after one of its
-/// deaths.
+/// Whether an operator has replayed this message: either into the queue that it is in now, or after
+/// one of the earlier times that it was dead-lettered.
 pub fn is_replayed(stored: &Stored<'_>) -> bool {
     if stored.is_moved {
         return true;
@@ -337,7 +344,7 @@ impl CarbonCopies {
         std::iter::once(primary_key).chain(extra_keys).collect()
     }
 
-    /// The bytes of memory that the CC and BCC routing keys and the properties take.
+    /// The approximate heap memory of the CC and BCC routing keys and the properties, in bytes.
     pub fn bytes(&self) -> usize {
         let text_bytes: usize = self.routing_keys.iter().map(String::len).sum();
         let list_bytes = self.routing_keys.capacity() * size_of::<String>();
@@ -423,8 +430,8 @@ pub fn timestamp(payload: &Bytes) -> Option<u64> {
     Message::read(payload).ok()?.properties()?.timestamp
 }
 
-/// The filter value of the message in a publish payload, for streams; `None` if it has none, or one
-/// that is not a string.
+/// The value of `x-stream-filter-value` in a stored message, by which stream consumers filter;
+/// `None` if the message has no such value, or one that is not a string.
 pub fn filter_value(payload: &Bytes) -> Option<String> {
     const NAME: &str = "x-stream-filter-value";
     let message = Message::read(payload).ok()?;

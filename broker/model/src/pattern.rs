@@ -39,8 +39,8 @@ const STEP_LIMITS: [u32; 11] = [
 /// The tier with the highest step limit.
 const LAST_TIER: usize = STEP_LIMITS.len() - 1;
 
-/// Between two steps PCRE may pass through the whole expression. This many bytes of it cost as much
-/// as a step.
+/// Between two backtracking steps, PCRE may pass through the whole expression. So every this many
+/// bytes of the expression add the cost of one more step to each step.
 const BYTES_PER_STEP: usize = 128;
 
 /// The most memory that one match may use, in KiB.
@@ -64,7 +64,8 @@ pub struct MatchResult {
 struct LimitedRegex {
     /// The expression, rewritten by [`anchor`].
     text: String,
-    /// The cost of one backtracking step, in steps of a short expression.
+    /// The factor by which backtracking steps are multiplied to get their cost: 1 for a short
+    /// expression, and more for a long one.
     weight: usize,
     /// The expression under each of [`STEP_LIMITS`], compiled when first needed.
     compiled: [OnceLock<Regex>; STEP_LIMITS.len()],
@@ -132,8 +133,9 @@ impl Pattern {
         regex.is_match(LAST_TIER, name).unwrap_or(false)
     }
 
-    /// Matches an untrusted expression against `name`, and measures the cost. Returns `None` if the
-    /// cost would be more than `steps_max`, or the match exceeds the limits of every match.
+    /// Matches an untrusted expression against `name`, and measures the cost in steps. Returns
+    /// `None` if the cost would be more than `steps_max`, or if the match exceeds the step or
+    /// memory limit that applies to all matches.
     pub fn try_match(&self, name: &str, steps_max: usize) -> Option<MatchResult> {
         let Some(regex) = &self.0 else {
             return Some(MatchResult {
@@ -204,8 +206,9 @@ fn expanded_len(text: &str) -> usize {
     len
 }
 
-/// Rewrites an expression so that PCRE tries it only once, from the start of a name: its limit
-/// counts anew at each position. Also removes the limits that the expression sets itself.
+/// Rewrites an expression so that PCRE makes only one match attempt, from the start of a name.
+/// Otherwise PCRE would restart its step count at each start position, and the step limit would not
+/// bound the total. Also removes any limits that the expression sets itself.
 fn anchor(mut text: &str) -> String {
     // PCRE accepts settings only at the very start, so they must stay in front.
     let mut settings = String::new();
@@ -225,7 +228,7 @@ fn anchor(mut text: &str) -> String {
 
     let is_anchored = text.starts_with('^') && !text.contains('|');
     let any_prefix = if is_anchored { "" } else { "(?s:.*?)" };
-    // The end closes a quotation or a comment that the expression has left open.
+    // The suffix `\E(?x)\n` closes a `\Q` quotation or a comment that the expression has left open.
     format!("{settings}\\A{any_prefix}(?:{text}\\E(?x)\n)")
 }
 

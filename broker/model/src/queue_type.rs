@@ -3,8 +3,8 @@
 use crate::types::{Table, Value};
 
 /// The declared type of a queue (`x-queue-type`). Durable, non-exclusive queues of every type are
-/// replicated. Between classic and quorum queues, the type selects the defaults and what is
-/// refused.
+/// replicated. Classic and quorum queues differ in their defaults, and in which arguments and
+/// operations they refuse.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// A classic queue, the default.

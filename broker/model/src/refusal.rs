@@ -10,7 +10,7 @@ use crate::message;
 pub enum Reason {
     /// The user lacks the permission.
     AccessRefused,
-    /// No user may do this.
+    /// The request is forbidden for every user, whatever the permissions.
     Forbidden,
     /// The request names an object that does not exist.
     NotFound,
@@ -41,7 +41,7 @@ pub enum Reason {
     Undecided,
     /// The cluster cannot perform the request at present.
     InternalError,
-    /// The node ends the session because it stops or drains.
+    /// The node ends the session because it is stopping, or is being drained for maintenance.
     Shutdown,
 }
 

@@ -1,5 +1,6 @@
 //! Keeps what the node knows about [corrections](Correction) of the cluster's time in the file
-//! [`CLOCK`], for its next start.
+//! [`CLOCK`], for its next start. The cluster's time is that on which a majority of the nodes'
+//! clocks agree, and a correction is a forward jump of it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,16 +12,17 @@ use warren_directory::clock::{self, Memory};
 use warren_host::data_dir::{self, CLOCK};
 use warren_proto::group::Correction;
 
-/// How often the node checks whether the file must be rewritten. It also checks at a clean stop.
+/// How often the node checks whether the file with the clock corrections must be rewritten. It also
+/// checks at a clean stop.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The content of the file. All times are in milliseconds.
+/// The content of the file with the clock corrections. All times are in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 struct Stored {
     /// When the cluster's time was last corrected.
     corrected_at_ms: u64,
-    /// The size of that correction.
+    /// How far the cluster's time jumped in its last correction.
     corrected_by_ms: u64,
     /// When this node's wall clock was set forward, by the wall clock; 0 if it was not.
     set_at_ms: u64,
@@ -28,11 +30,12 @@ struct Stored {
     set_by_ms: u64,
 }
 
-/// The file [`CLOCK`] of a running node.
+/// The file [`CLOCK`], in which a running node keeps jumps of the cluster's time and of its own
+/// wall clock for its next start.
 #[derive(Clone)]
 pub(super) struct ClockFile {
     path: PathBuf,
-    /// What the file holds. The lock also keeps two writes apart.
+    /// What the file holds. The lock also serializes the writes to the file.
     stored: Arc<Mutex<Stored>>,
 }
 
@@ -59,7 +62,8 @@ impl ClockFile {
             },
             wall_clock_set: None,
         };
-        // A wall clock that was set back again shows an earlier time.
+        // Ignore the stored jump if the wall clock has been set back since: it then shows a time
+        // before the jump.
         if stored.set_by_ms > 0 && clock::own_ms() >= stored.set_at_ms {
             memory.wall_clock_set = Some(Correction {
                 at_ms: stored.set_at_ms,
@@ -105,8 +109,8 @@ impl ClockFile {
 
 /// Returns what the file should hold now, or `None` if it should keep the content `stored`.
 fn changed_content(stored: Stored) -> Option<Stored> {
-    // A note that the wall clock was set stays until a majority has this node's time, and the note
-    // has had its effect.
+    // Change nothing until the nodes agree on a time. So a stored jump of the wall clock stays
+    // until a majority has this node's time, and the record has had its effect.
     let ClockOffset::Agreed(offset_ms) = clock::OFFSET.get() else {
         return None;
     };
@@ -117,6 +121,8 @@ fn changed_content(stored: Stored) -> Option<Stored> {
         ..stored
     };
 
+    // If this node has the agreed time, record how far its wall clock has been set ahead of its own
+    // clock, which never jumps. A small difference clears the record.
     let wall_ms = clock::wall_ms();
     let ahead_ms = wall_ms.saturating_sub(clock::own_ms());
     if offset_ms == 0 && ahead_ms < clock::SKEW_MIN_MS {

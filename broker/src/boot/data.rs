@@ -43,15 +43,16 @@ pub struct NewerFormat {
 /// The open data directory of a starting node: its store, and what the files beside the store say.
 pub(super) struct Data {
     pub(super) store: Arc<dyn LogStore>,
-    /// The measurements of the disk, which the store and the groups share.
+    /// The measurements of free disk space, which the store and the Raft groups share.
     pub(super) disk_space: Arc<DiskSpace>,
-    /// This process's incarnation, greater than all earlier ones of the node.
+    /// The number that identifies this run of the process, greater than all earlier ones of the
+    /// node.
     pub(super) incarnation: u64,
     /// Identifies the data directory: the incarnation of the first process that used it. A new id
     /// reveals that a node has lost its disk.
     pub(super) data_dir_id: u64,
-    /// The cluster's reply to this node's join request; `None` if the node is one of the cluster's
-    /// founders.
+    /// The cluster's reply to this node's join request; `None` if the node is one of those that
+    /// bootstrapped the cluster.
     pub(super) joined: Option<Joined>,
     /// Whether the node's cluster had other nodes before this start. Without data, the node must
     /// then catch up from them, and must not bootstrap another cluster.
@@ -97,14 +98,15 @@ impl Data {
         if is_short_of_space {
             rebuild::delete_copied_stores(data_dir)?;
         }
+        // Wait until the disk has enough free space to start.
         reserve.await_space(None).await;
 
         let was_member = vanished::check(data_dir)? == FormerCluster::HadOtherNodes;
         let tls = certificates.cluster.as_ref();
         rebuild::replace_if_marked(config, &identity(config), tls).await?;
         if data_dir.join(SET_ASIDE).exists() {
-            // With a store's directory, the node sends no join request. Joining would fail, because
-            // the data directory is not empty.
+            // Create the store's directory, so that the node sends no join request. Joining would
+            // fail, because the data directory is not empty.
             std::fs::create_dir_all(data_dir.join(LOG)).context("the new store cannot be made")?;
         }
 
@@ -144,8 +146,8 @@ impl Data {
     }
 }
 
-/// Creates the data directory if necessary, makes it private, raises the limit for open files, and
-/// deletes what an interrupted rebuild has left.
+/// Installs the panic hook, creates the data directory if necessary, makes it private, raises the
+/// limit for open files, and deletes what an interrupted rebuild has left.
 fn prepare_directory(data_dir: &Path) -> anyhow::Result<()> {
     fatal::watch(data_dir);
     std::fs::create_dir_all(data_dir)
@@ -180,15 +182,15 @@ async fn delete_unfinished_snapshots(
         Err(error) => fatal::stop(&error),
     }
 
-    // The store stays open during the wait, so that its upkeep frees what was removed. The upkeep
-    // may meet the full disk, after which RocksDB refuses all writes. So the store is closed here,
-    // and the caller opens it again.
+    // The store stays open during the wait, so that its background thread frees what was removed.
+    // That thread may meet the full disk, after which RocksDB refuses all writes. So the store is
+    // closed here, and the caller opens it again.
     reserve.await_space(stage::free_bytes_at_failure()).await;
     Ok(())
 }
 
-/// Opens the replicas of a stopped node; `None` if it has no store. The store is locked until they
-/// are dropped.
+/// Opens the store of a stopped node for offline access to its replicas; `None` if the node has no
+/// store. The store is locked until the result is dropped.
 pub fn open_replicas(config: &Config) -> anyhow::Result<Option<OfflineStore>> {
     check_format(&config.node.data_dir)?;
     let path = config.node.data_dir.join(LOG);
@@ -254,7 +256,7 @@ pub(super) fn keep_number_stored(path: PathBuf, current_number: impl Fn() -> u64
     });
 }
 
-/// A file that follows a number which changes while the node runs.
+/// A file that is kept up to date with a number which changes while the node runs.
 struct NumberFile {
     path: PathBuf,
     /// The number in the file; `None` if the file could not be read.

@@ -1,5 +1,9 @@
 //! Builds a running node from its open data directory: starts the peer links, the log writer, the
 //! threads and the replicas, and connects them. Also turns the configuration into their options.
+//!
+//! A *peer link* is the connection to another node. A *founder* is a node that bootstrapped the
+//! cluster. An *incarnation* is one run of a node's process. A replica without an actor is
+//! *dormant*, and the *sweep* is the background work on such replicas.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,8 +51,8 @@ use crate::process::test_switch;
 
 /// How long a leaving node tries to reach its cluster.
 const LEAVE_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the first import waits for more nodes, which may in turn be waiting for this one to be
-/// ready.
+/// How long the first import of definitions waits for the cluster to reach its target size. The
+/// wait is limited because the missing nodes may in turn be waiting for this one to be ready.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(300);
 const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the statistics take a sample. Rates are computed from one sample to the next.
@@ -56,8 +60,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// A write to the log that has run for this many milliseconds causes a warning, even if the other
 /// nodes' disks are as slow.
 const STUCK_WRITE_MS: u64 = 5_000;
-/// The limit for events that wait to be published. It has room for those of 100,000 clients that
-/// connect at once.
+/// The limit for the messages that wait to be published to the event exchange. It has room for the
+/// events of 100,000 clients that connect at once.
 const EVENT_BACKLOG_BYTES_MAX: usize = 256 << 20;
 /// Extra delay before a lone node bootstraps a cluster, so that a retrying peer finds it first.
 const FOUNDS_ALONE_SLACK: Duration = Duration::from_millis(500);
@@ -67,10 +71,12 @@ const FOUNDS_ALONE_SLACK: Duration = Duration::from_millis(500);
 pub(super) struct Node {
     peer_links: transport::Handle,
     writer: Arc<Writer>,
+    /// Stores corrections of the cluster's time for the next start.
     clock_file: ClockFile,
-    /// The threads of the workers, the sweep and the disk's watch, held for the node's lifetime.
+    /// The threads of the workers, of the work on dormant replicas, and of the disk health check.
+    /// They are held for the node's lifetime.
     _threads: Vec<Arbiter>,
-    /// Becomes true once this incarnation is marked as alive in the metadata.
+    /// Becomes true once the cluster's metadata have marked this process as alive.
     ready: watch::Receiver<bool>,
     /// The worker threads, on which queues and connections run.
     pub(super) threads: Vec<ArbiterHandle>,
@@ -91,7 +97,7 @@ pub(super) struct Node {
 /// How a node's wait to become a member of its cluster has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum JoinOutcome {
-    /// The metadata have marked this incarnation as alive.
+    /// The cluster's metadata have marked this process as alive.
     Member,
     /// The node has stopped before it became a member.
     NodeStopped,
@@ -103,8 +109,9 @@ struct InitialPeers {
     /// later.
     founders: Vec<NodeId>,
     peers: Vec<Peer>,
-    /// The placement epoch that added this node to the metadata group; `u64::MAX` for a founder,
-    /// and for a node whose data directory is not the one that joined.
+    /// The number of the placement decision that added this node to the metadata's Raft group.
+    /// `u64::MAX` for a node that bootstrapped the cluster, and for a node whose data directory is
+    /// not the one that joined.
     placement_epoch: u64,
     /// The epoch of the cluster's latest forced recovery when this node joined; 0 if there was
     /// none.
@@ -170,11 +177,11 @@ impl InitialPeers {
 
 /// The threads on which a node's actors run.
 struct ActorThreads {
-    /// All threads: first the workers, then that of the sweep.
+    /// All threads: first the workers, then the thread for the work on dormant replicas.
     arbiters: Vec<Arbiter>,
     /// The threads for queues and connections.
     workers: Vec<ArbiterHandle>,
-    /// The thread for the work on dormant replicas.
+    /// The thread for the background work on dormant replicas, which have no actor of their own.
     sweep: ArbiterHandle,
 }
 
@@ -184,6 +191,8 @@ impl ActorThreads {
         let mut workers: Vec<ArbiterHandle> = arbiters.iter().map(Arbiter::handle).collect();
         let sweep = workers.remove(worker_count);
         for worker in &workers {
+            // Lets each worker run the work that its actors defer until they have handled their
+            // current event.
             worker.spawn(inline::serve(Thread::Worker));
         }
         Self {
@@ -195,7 +204,7 @@ impl ActorThreads {
 }
 
 impl Node {
-    /// Starts the peer links, the log writer, the threads and the replicas.
+    /// Starts the connections to other nodes, the log writer, the threads and the replicas.
     pub(super) fn start(
         config: &Config,
         certificates: &Certificates,
@@ -215,6 +224,8 @@ impl Node {
         let versions = identity.versions.clone();
         let membership = identity.membership.clone();
         let options = transport_options(config, certificates);
+        // How long a lone node waits for peers before it bootstraps a cluster. With a cookie that
+        // this process has just made, no cluster can know the node.
         let founds_alone_after = if config.rabbitmq.found.has_new_cookie {
             Duration::ZERO
         } else {
@@ -382,7 +393,7 @@ impl Node {
         })
     }
 
-    /// Waits until this incarnation is marked as alive in the metadata, or the node stops.
+    /// Waits until the cluster's metadata have marked this process as alive, or the node stops.
     async fn await_membership(&self) -> JoinOutcome {
         let mut ready = self.ready.clone();
         match ready.wait_for(|is_ready| *is_ready).await {
@@ -414,8 +425,8 @@ impl Node {
         })
     }
 
-    /// Waits until the node is a member, then imports the configured definitions and declares the
-    /// event exchange.
+    /// Waits until the node is a member of its cluster, then imports the configured definitions and
+    /// declares the event exchange.
     pub(super) async fn join(&self, config: &Config) -> anyhow::Result<JoinOutcome> {
         if self.await_membership().await == JoinOutcome::NodeStopped {
             return Ok(JoinOutcome::NodeStopped);
@@ -484,7 +495,8 @@ impl Node {
         }
     }
 
-    /// Shuts down the peer links and the log writer.
+    /// Saves what the node knows about its clock, and shuts down the connections to other nodes and
+    /// the log writer.
     pub(super) async fn stop(self) -> anyhow::Result<()> {
         let Self {
             peer_links,
@@ -504,8 +516,8 @@ impl Node {
     }
 }
 
-/// How this node presents itself to its peers. It advertises its address, unless that is a
-/// wildcard.
+/// Builds the identity that this node presents to its peers. It includes the node's advertised
+/// address, unless that is a wildcard.
 fn transport_identity(config: &Config, data: &Data) -> transport::Identity {
     let mut identity = crate::cluster_port::identity(config, data.incarnation, data.data_dir_id);
     let address = config.cluster.advertised_address(&config.node.name);
@@ -533,8 +545,8 @@ fn worker_count(config: &Config) -> usize {
     }
 }
 
-/// Creates the node's memory and disk alarms, and starts the task that asks groups to remove their
-/// spare entries when disk space is short.
+/// Creates the node's memory and disk alarms. Also starts the task that, when disk space is short,
+/// asks Raft groups to remove the log entries which they only keep for lagging replicas.
 fn start_alarms(
     config: &Config,
     node: NodeId,
@@ -561,7 +573,8 @@ fn start_alarms(
     alarms
 }
 
-/// What this process tells the metadata about itself when it starts.
+/// Builds what this process registers in the cluster's metadata when it starts: its incarnation,
+/// name, zone and addresses.
 fn announcement(config: &Config, process: NodeIncarnation) -> Announcement {
     let name = &config.node.name;
     let listeners = config.listeners();
@@ -658,16 +671,17 @@ fn affinity(config: &Config) -> Option<Affinity> {
     }
 }
 
-/// The size limit for each peer link's send queue: a tenth of the memory watermark, but no more
-/// than the default and no less than half of it.
+/// The size limit for the send queue of each connection to another node: a tenth of the memory
+/// watermark, but no more than the default and no less than half of it.
 fn peer_link_queue_bytes(config: &Config) -> usize {
     let default = transport::Options::default().queue_bytes_max;
     let tenth = config.limits.node_bytes_max() / 10;
     tenth.clamp(default / 2, default)
 }
 
-/// The memory for previews, the leaders' copies of their machines that run ahead of the commit: a
-/// quarter of the memory watermark, which a node at its default watermark can still spare.
+/// The memory budget for previews: the copies of their state machines to which leaders apply
+/// commands before the commit. It is a quarter of the memory watermark, which a node at its default
+/// watermark can still spare.
 fn preview_budget(config: &Config) -> NodeMemory {
     let quarter = config.limits.node_bytes_max() / 4;
     NodeMemory::of(Budget::Previews, quarter)

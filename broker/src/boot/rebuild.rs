@@ -8,8 +8,12 @@
 //!
 //! A single damaged entry needs none of this. The new store shares the old one's blob files, and
 //! [`room`] decides what happens if the rest does not fit. [`salvage::copy`] decides which replicas
-//! keep their votes. A cluster of one cannot tell what its store has forgotten, so only an operator
-//! can make it go on with such a store.
+//! keep their votes. A store *has forgotten* if it has lost writes that it had synced. A cluster of
+//! one cannot tell what its store has lost, so only an operator can make it go on with such a
+//! store.
+//!
+//! A *set-aside* store is a replaced one that is kept until the node has caught up. The *scrub*
+//! reads the whole store in the background to find damage early.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -47,23 +51,24 @@ mod room;
 pub(super) const NEW_LOG: &str = "log.new";
 /// The directory to which an old store moves if there is no room to set it aside.
 const DISCARDED_LOG: &str = "log.old";
-/// The file in a set-aside store that names the queues for which it is kept.
+/// The marker file in a replaced store that keeps the node from deleting it. It names the queues of
+/// which that store may have the only copy.
 const KEPT_FOR: &str = "KEPT-FOR";
-/// The file in a set-aside store that says that all of it was copied.
+/// The marker file in a replaced store that says that all of it was copied into the new store.
 const COPIED: &str = "COPIED";
 /// After this many replacements of the store within [`RECENT_WINDOW_MS`], the disk counts as
 /// failing, and only an operator can order another one.
 const RECENT_REPLACEMENTS_MAX: usize = 3;
 /// How long a replacement of the store counts as recent.
 const RECENT_WINDOW_MS: u64 = 3_600_000;
-/// How much the scrub reads between two pauses. That takes about 3 % of a slow cloud volume's
-/// throughput.
+/// How much the scrub (the background search for damage) reads between two pauses. That takes about
+/// 3 % of a slow cloud volume's throughput.
 const SCRUB_STEP_BYTES: usize = 1 << 20;
 /// The pause between two steps of the scrub.
 const SCRUB_STEP_PAUSE: Duration = Duration::from_millis(250);
 /// The pause between two passes of the scrub over the whole store.
 const SCRUB_PASS_PAUSE: Duration = Duration::from_secs(6 * 3_600);
-/// How often a node with a set-aside store checks whether its replicas have caught up.
+/// How often a node that still keeps a replaced store checks whether its replicas have caught up.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest random delay before a node restarts because its scrub has found damage. If several
 /// nodes have damage, the later ones then see that the first has begun, and wait for it.
@@ -184,15 +189,16 @@ struct Replacement<'a> {
     log: &'a Path,
     /// The directory in which the copy is made.
     new_log: &'a Path,
-    /// The store that is copied: `log`, or a set-aside store that an operator wants back.
+    /// The directory of the store that is copied: `log`, or an earlier, set-aside store that an
+    /// operator wants back.
     source: &'a Path,
     /// Why the store is replaced, for the log and for error messages.
     reason: String,
 }
 
 impl Replacement<'_> {
-    /// Copies the source into `new_log`, and moves the present store out of `log`. The new store is
-    /// closed on return, so that the caller can rename it.
+    /// Copies the old store from `source` into `new_log`, and moves the present store out of `log`.
+    /// The new store is closed on return, so that the caller can rename it.
     async fn copy_and_move_old_store(&self, tls: Option<&Credentials>) -> anyhow::Result<()> {
         let mut replaced_at_ms = self.recent_replacements();
         if replaced_at_ms.len() >= RECENT_REPLACEMENTS_MAX && !self.is_ordered_by_operator() {
@@ -262,8 +268,8 @@ impl Replacement<'_> {
         Err(log::Error::Damaged { path, reason }.into())
     }
 
-    /// Makes the new store, and waits for disk space if necessary. After a failure, deletes the
-    /// partial copy.
+    /// Copies the old store into a new one, and waits for disk space if necessary. After a failure,
+    /// deletes the partial copy.
     async fn copy_when_it_fits(&self, tls: Option<&Credentials>) -> anyhow::Result<room::Rebuilt> {
         let copy = |keeps: Keeps<'_>| self.copy_store(keeps);
         // A set-aside store that an operator wants back is only copied as a whole.
@@ -315,7 +321,8 @@ impl Replacement<'_> {
 
     /// Handles a cluster of one node whose metadata are missing or may be incomplete in
     /// `new_store`. No other node can restore them, so the replacement is refused unless an
-    /// operator has ordered it. With that order, the metadata's replica gets its vote back.
+    /// operator has ordered it. With that order, the replica of the metadata is marked as complete,
+    /// so that it may vote again.
     fn check_sole_metadata_replica(&self, new_store: &RocksStore) -> anyhow::Result<()> {
         let own_name = &self.config.node.name;
         let seeds = &self.config.cluster.seeds;
@@ -337,8 +344,8 @@ impl Replacement<'_> {
             return self.refuse("no other node has its data. Restore a backup, or");
         }
 
-        // The metadata decide whether a queue's only replica may vote. The operator has decided it
-        // for the metadata.
+        // For a queue's only replica, the metadata decide whether it may vote again. For the
+        // metadata's own replica, the operator's order decides.
         let mut writes = Vec::new();
         if let Some(mut state) = metadata_state {
             state.may_have_lost_log = false;
@@ -408,15 +415,15 @@ fn readable_entries(dir: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
     entries.filter_map(Result::ok)
 }
 
-/// Whether the present store has everything that the set-aside store in `store_dir` has.
+/// Whether the replaced store in `store_dir` was copied completely, and is not marked to be kept.
 fn is_fully_copied(store_dir: &Path) -> bool {
     store_dir.join(COPIED).exists() && !store_dir.join(KEPT_FOR).exists()
 }
 
-/// Deletes the set-aside stores that were copied completely, for a node that is short of disk space
+/// Deletes the replaced stores that were copied completely, for a node that is short of disk space
 /// at its start.
 pub(super) fn delete_copied_stores(data_dir: &Path) -> anyhow::Result<()> {
-    // An operator's order may name one of them.
+    // An operator's order to rebuild may name one of those stores as its source.
     if data_dir.join(REBUILD).exists() {
         return Ok(());
     }
@@ -443,7 +450,7 @@ fn unshared_bytes(store_dir: &Path) -> u64 {
         .sum()
 }
 
-/// What one pass of the scrub over the whole store has found.
+/// What one pass of the scrub, which reads the whole store to find damage, has found.
 enum ScrubOutcome {
     /// Every record could be read.
     Intact,
@@ -453,7 +460,7 @@ enum ScrubOutcome {
     Failed(log::Error),
 }
 
-/// A pass of the scrub, and the result of its latest step.
+/// A pass over the store in search of damage, and the result of its latest step.
 struct ScrubStep {
     pass: Scrub,
     progress: Result<ScrubProgress, log::Error>,
@@ -472,8 +479,8 @@ fn scrub_step(store: &dyn LogStore, pass: Option<Scrub>) -> Result<ScrubStep, lo
     Ok(ScrubStep { pass, progress })
 }
 
-/// The background work on the store of a running node: deletes set-aside stores, scrubs the store
-/// (reads all of it to find damage early), and verifies it when another node asks.
+/// The background work on the store of a running node: deletes replaced stores, scrubs the store
+/// (reads all of it to find damage early), and verifies the store when another node asks.
 pub(super) struct StoreMaintenance {
     pub(super) data_dir: PathBuf,
     pub(super) node: NodeId,
@@ -494,8 +501,9 @@ impl StoreMaintenance {
         tokio::join!(self.clean_up_then_scrub(), self.verify_on_request());
     }
 
-    /// Reads the whole store without pauses whenever another node is about to rely on it, because
-    /// that node has no [`room`] to copy all of its own store.
+    /// Answers other nodes' requests to verify this store, by reading all of it without pauses. A
+    /// node asks if it has no [`room`] to copy all of its own damaged store, and must rely on the
+    /// copies here.
     async fn verify_on_request(&self) {
         let mut requests = self.admin.verification().subscribe();
         let is_unanswered = |request: &Verification| request.id > 0 && request.is_intact.is_none();
@@ -521,8 +529,8 @@ impl StoreMaintenance {
         }
     }
 
-    /// Deletes each set-aside store once it is not needed, and then scrubs the store periodically.
-    /// Never returns.
+    /// Deletes each replaced store once it is not needed, and then periodically reads the present
+    /// store to find damage. Never returns.
     async fn clean_up_then_scrub(&self) {
         for store in set_aside_stores(&self.data_dir) {
             if let Err(error) = self.delete_when_unneeded(store.path.clone()).await {
@@ -538,7 +546,7 @@ impl StoreMaintenance {
         }
     }
 
-    /// Waits until the set-aside store in `store_dir` is not needed, and deletes it.
+    /// Waits until the replaced store in `store_dir` is not needed, and deletes it.
     ///
     /// # Errors
     /// Fails, and keeps the store for good, if not all of it could be copied and a queue has lost
@@ -567,8 +575,9 @@ impl StoreMaintenance {
         Ok(())
     }
 
-    /// Names, for an operator, the queues and definitions of which a set-aside store may have the
-    /// only copy: those without a replica on another node, and those that have given up entries.
+    /// Names, for an operator, the queues and definitions of which a replaced store may have the
+    /// only copy: those without a replica on another node, and those whose repair has gone on
+    /// without some entries.
     fn data_without_other_copy(&self) -> Vec<String> {
         let catalog = self.view.catalog();
         let mut names = Vec::new();
@@ -583,12 +592,13 @@ impl StoreMaintenance {
         names
     }
 
-    /// Whether this node's replica of `group` has given up entries that it could not repair.
+    /// Whether a repair of this node's replica of `group` has gone on without an entry of which no
+    /// replica had a copy.
     fn has_given_up_entries(&self, group: GroupId) -> bool {
         matches!(self.store.state(group), Ok(Some(state)) if state.has_given_up)
     }
 
-    /// Whether the set-aside store in `store_dir` must still be kept.
+    /// Whether the replaced store in `store_dir` must still be kept.
     ///
     /// Normally it is kept until every replica has caught up. If its disk space is needed, it is
     /// only kept until the repairs have shown whether another node has what could not be copied.
@@ -633,9 +643,9 @@ impl StoreMaintenance {
         Ok(spawn_blocking(move || groups.into_iter().all(passes)).await?)
     }
 
-    /// Reads the whole store once. A damaged record goes to its replica. A damaged file restarts
-    /// the node, but only when all other replicas can vote: the damage has done no harm yet, and
-    /// the queues need this node's votes.
+    /// Reads the whole store once to find damage. A damaged record is reported to its replica,
+    /// which repairs it. A damaged file restarts the node, but only when all other replicas can
+    /// vote: the damage has done no harm yet, and the queues need this node's votes.
     async fn scrub(&self) -> anyhow::Result<()> {
         let ScrubOutcome::Failed(error) = self.read_store(SCRUB_STEP_PAUSE).await? else {
             return Ok(());

@@ -34,12 +34,13 @@ use crate::process::test_switch;
 use crate::{protocols, startup};
 
 /// The number of sockets that other protocols leave to AMQP, unless their connection limit is
-/// configured. They leave a quarter of all sockets if that is less.
+/// configured. If a quarter of all sockets is fewer than this, they leave that quarter.
 const SOCKETS_KEPT_FOR_AMQP: usize = 512;
 /// Time limit for each step of stopping or draining, such as closing the connections.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What ends a period in which the node serves clients, or is drained.
+/// The event that ends a period in which the node serves clients, or in which it is drained for
+/// maintenance.
 enum Transition {
     /// An operator has drained the serving node, or revived the drained one.
     DrainChanged,
@@ -111,8 +112,8 @@ impl Node {
         }
     }
 
-    /// Starts the bridges, and on the thread `management` the HTTP API, the migrations and the
-    /// publisher of events.
+    /// Starts the shovels and federation links (bridges). Also starts, on the thread `management`,
+    /// the HTTP API, the migrations of virtual hosts, and the publisher for the event exchange.
     fn start_management(
         &self,
         config: &Config,
@@ -215,7 +216,8 @@ impl Node {
         }
     }
 
-    /// Creates what all AMQP connections share. The services of other protocols derive from it.
+    /// Creates the state and the limits that all AMQP connections share. The services of other
+    /// protocols are derived from the result.
     fn amqp_service(&self, config: &Config) -> Service {
         let limits = self.session_limits(config);
         let sockets = Sockets::of_process();
@@ -265,7 +267,8 @@ async fn await_transition(
     }
 }
 
-/// What serves the connections of one kind of listener for clients.
+/// The protocols and the shared state with which one kind of client listener serves its
+/// connections.
 struct ListenerService {
     serves: Serves,
     /// The protocols that clients can speak on such a listener.
@@ -273,7 +276,8 @@ struct ListenerService {
     service: Service,
 }
 
-/// Creates a service for each protocol that has its own ports, and adds that of AMQP's ports.
+/// Creates a service for each protocol that has its own ports, and adds the service for AMQP's
+/// ports.
 fn listener_services(config: &Config, amqp: &Service) -> Vec<ListenerService> {
     // The number of references to this value counts the sockets of all protocols but AMQP.
     let sockets = Arc::new(());
@@ -298,10 +302,11 @@ fn listener_services(config: &Config, amqp: &Service) -> Vec<ListenerService> {
 
 /// Creates the service of a protocol that has its own ports.
 ///
-/// Such a protocol has its own limit of connections, admission, and threads: a thread serves its
-/// actors in turn, so a queue or an AMQP client would wait behind a whole fleet at each step. It
-/// shares all budgets of memory with AMQP. `sockets` counts the connections of all such protocols,
-/// which together leave some open files to AMQP.
+/// Such a protocol has its own connection limit, its own limit on unauthenticated connections, and
+/// its own threads. A thread serves its actors one after the other, so on a shared thread a queue
+/// or an AMQP client would wait behind all of this protocol's many connections at each step. The
+/// protocol shares all memory budgets with AMQP. `sockets` counts the connections of all such
+/// protocols, which together leave some open files to AMQP.
 fn protocol_service(config: &Config, ports: &Ports, amqp: &Service, sockets: &Arc<()>) -> Service {
     let mut limits = Limits::clone(&amqp.shared.limits);
     let configured_max = (ports.limits)(config, &mut limits);
@@ -347,8 +352,8 @@ fn protocol_service(config: &Config, ports: &Ports, amqp: &Service, sockets: &Ar
     }
 }
 
-/// Opens the ports for clients. This is where a kind of listener gets its protocols, its limits and
-/// its layers.
+/// Opens the ports for clients. This is where each listener gets its protocols, its connection
+/// limits, and its TLS and WebSocket layers.
 fn listen_for_clients(
     certificates: &Certificates,
     services: &[ListenerService],
@@ -414,8 +419,8 @@ fn websocket_settings(options: WebSocket) -> websocket::Settings {
     }
 }
 
-/// Closes the ports for clients and their connections whenever the node is cut off, and opens the
-/// ports again afterwards.
+/// Closes the client ports and all client connections whenever the node is cut off: it cannot reach
+/// a majority, or its disk is too slow. Opens the ports again afterwards.
 async fn suspend_while_cut_off(mut cut_off: watch::Receiver<Option<CutOff>>, admin: Admin) {
     cut_off.mark_changed();
     while cut_off.changed().await.is_ok() {

@@ -1,6 +1,6 @@
-//! Starts the process of a stopped node (`stop_app`). Its cluster port takes operators' calls, and
-//! tells other nodes that this one is down. A node that waits to be admitted to a cluster uses its
-//! port in the same way.
+//! Starts the process of a stopped node (`stop_app`). Its cluster port takes operators' *calls*,
+//! which are the requests of the command-line tool, and tells other nodes that this one is down. A
+//! node that waits to be admitted to a cluster uses its port in the same way.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +22,14 @@ use super::data::open_replicas;
 use crate::renewal;
 use crate::stopped::StoppedNode;
 
-/// The maximum number of operators' calls that may be queued while another one is handled.
+/// The maximum number of operators' requests that may be queued while another one is handled.
 const CALLS_MAX: usize = 16;
 /// How long joining may take before the node opens its port for operators' calls. A node that joins
 /// sooner is spared opening the port twice.
 const QUICK_JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Answers operators' calls until one starts or resets the node, and returns the [`Stage`] in which
-/// the process restarts. Returns `None` if the process should end.
+/// Answers operators' requests until one starts or resets the node, and returns the [`Stage`] in
+/// which the process restarts. Returns `None` if the process should end.
 pub(super) async fn run_stopped(
     config: Config,
     failed: Option<String>,
@@ -54,7 +54,7 @@ pub(super) async fn run_stopped(
     Ok(next)
 }
 
-/// Awaits `joining`, and answers operators' calls such as `ping` on the cluster port meanwhile.
+/// Awaits `joining`, and answers operators' requests such as `ping` on the cluster port meanwhile.
 pub(super) async fn answer_calls_during<T>(
     config: &Config,
     tls: Option<&Credentials>,
@@ -86,14 +86,14 @@ pub(super) async fn answer_calls_during<T>(
     joined
 }
 
-/// Opens the cluster port for operators' calls only. Returns the handle that closes the port, and
-/// the calls, each with the means to answer it.
+/// Opens the cluster port for operators' requests only. Returns the handle that closes the port,
+/// and a channel with the requests, each with the means to answer it.
 fn listen(
     config: &Config,
     tls: Option<Credentials>,
 ) -> anyhow::Result<(transport::Handle, mpsc::Receiver<(String, AdminAnswer)>)> {
     let data_dir = &config.node.data_dir;
-    // The incarnation that has just ended.
+    // The number of the node's last run, which has just ended.
     let incarnation = stored_number(&data_dir.join(INCARNATION))?;
     let data_dir_id = stored_number(&data_dir.join(DIRECTORY))?;
     let identity = crate::cluster_port::identity(config, incarnation, data_dir_id);
@@ -112,7 +112,8 @@ fn listen(
     Ok((port, calls_rx))
 }
 
-/// Receives nothing, because a stopped node accepts no peer links.
+/// An inbox that ignores all messages, because a stopped node accepts no connections from other
+/// nodes.
 struct NullInbox;
 
 impl Inbox for NullInbox {
@@ -131,7 +132,7 @@ impl Inbox for NullInbox {
     }
 }
 
-/// Queues calls for [`StoppedNode`].
+/// Queues operators' requests for [`StoppedNode`].
 struct CallQueue(mpsc::Sender<(String, AdminAnswer)>);
 
 impl AdminHandler for CallQueue {

@@ -55,8 +55,8 @@ pub(super) fn check(dir: &Path) -> anyhow::Result<FormerCluster> {
             path = %log.display(),
             "the store has vanished; the node catches up from the others"
         );
-        // With a store's directory, the node sends no join request. Joining would fail, because the
-        // data directory is not empty.
+        // Create the store's directory, so that the node sends no join request. Joining would fail,
+        // because the data directory is not empty.
         fs::create_dir_all(&log).context("the new store cannot be made")?;
     } else if rebuild_marker.exists() {
         // The operator has accepted the loss, so the node starts as a new one.

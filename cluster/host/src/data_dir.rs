@@ -1,5 +1,8 @@
 //! The small files next to the log in a node's data directory. Each is replaced atomically, and
 //! synced before it is used.
+//!
+//! The *log* is the node's store: the directory with its RocksDB. An *incarnation* is a number that
+//! identifies one run of the node's process, and grows with each start.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -11,9 +14,10 @@ use serde::de::DeserializeOwned;
 
 /// The log's directory within the data directory.
 pub const LOG: &str = "log";
-/// The file with the latest incarnation.
+/// The file with the latest incarnation: a number that grows with each start of the node.
 pub const INCARNATION: &str = "incarnation";
-/// The file with the data directory's id, which is the first incarnation that used it.
+/// The file with the data directory's id, which is the incarnation number of the first process that
+/// used the directory.
 pub const DIRECTORY: &str = "directory";
 
 /// The file with the cluster's reply to this node's join request.
@@ -26,9 +30,10 @@ pub const CLUSTER_SIZE: &str = "cluster-size";
 pub const FORMAT: &str = "format";
 /// The file that reserves space, to be freed when the disk is full.
 pub const RESERVE: &str = "reserve";
-/// The file with the latest correction of the cluster's time.
+/// The file that records the latest jump of the time on which the cluster's nodes agree.
 pub const CLOCK: &str = "clock";
-/// The file with the latest forced recovery that was ordered on this node.
+/// The file with the latest forced recovery (after quorum loss) that an operator has ordered on
+/// this node.
 pub const RECOVERED: &str = "recovered";
 
 /// The file that says what damage the node has found in its log. The next start replaces the log.
@@ -43,12 +48,12 @@ pub const SET_ASIDE: &str = "set-aside";
 /// The file with the times at which the log was last replaced, in milliseconds since 1970.
 pub const REPLACED: &str = "replaced";
 
-/// Returns an incarnation greater than the one in the file at `path`, after syncing it to that
-/// file.
+/// Chooses the incarnation number of a starting process: one greater than that in the file at
+/// `path`, or more. Stores it durably in that file, and returns it.
 ///
 /// The incarnation is at least the wall-clock time, so that incarnations keep increasing after a
-/// node has lost its disk. If a wrong clock prevents that, the node learns of the higher one from
-/// its cluster, stores it, and starts again.
+/// node has lost its disk. If a wrong clock prevents that, the node learns its earlier, higher
+/// incarnation from its cluster, stores that, and starts again.
 ///
 /// # Errors
 /// Fails if the file cannot be read or written, or does not hold a number.

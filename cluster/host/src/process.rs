@@ -69,8 +69,8 @@ pub fn threads() -> Vec<Task> {
     threads
 }
 
-/// Returns a path to the program that this process runs, even if its file has been replaced by
-/// another build.
+/// Returns a path to the executable that this process runs. The path leads to the running build
+/// even if the file has since been replaced by another.
 pub fn program() -> PathBuf {
     let running_program = PathBuf::from("/proc/self/exe");
     // Prefer the program's own path, because the operating system derives the process's name from

@@ -28,7 +28,7 @@ pub fn resident_bytes() -> Option<u64> {
     parse_size_bytes(&status, "VmRSS:")
 }
 
-/// Returns the number of this process's open file descriptors, and then their limit.
+/// Returns a pair: the number of this process's open file descriptors, and their limit.
 pub fn descriptors() -> (u64, u64) {
     let listed_count = fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64);
     let limit = descriptor_limit().unwrap_or(listed_count);
@@ -121,7 +121,7 @@ pub fn free_bytes(path: &Path) -> Option<u64> {
     disk.f_bavail.checked_mul(disk.f_frsize)
 }
 
-/// Whether the file system of `path` is in memory.
+/// Whether the file system of `path` is in memory (tmpfs).
 pub fn is_in_memory(path: &Path) -> bool {
     const TMPFS_MAGIC: u64 = 0x0102_1994;
     rustix::fs::statfs(path).is_ok_and(|system| system.f_type as u64 == TMPFS_MAGIC)

@@ -1,4 +1,4 @@
-//! Collects the times of the log writer's writes between two ticks of the disk's health.
+//! Collects how long the log writer's writes take, between two checks (ticks) of the disk's health.
 
 /// The bytes that even a small cloud volume writes in a millisecond: 31 MiB/s. The time that a
 /// write takes at this rate is subtracted from its measured time, so that one large message does
@@ -51,7 +51,8 @@ impl WriteTimes {
         }
     }
 
-    /// Returns the writes since the last call, and forgets those that have finished.
+    /// Returns the times of the writes since the last call, and forgets those of the finished
+    /// writes.
     pub fn take_sample(&mut self, now_ms: u64) -> Sample {
         Sample {
             quickest_ms: self.quickest_ms.take(),

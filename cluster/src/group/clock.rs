@@ -110,7 +110,8 @@ impl SharedClockOffset {
         self.0.corrected_at_ms.store(at_ms, Ordering::Release);
     }
 
-    /// Converts an agreed time of the past to what the corrected clocks would have shown then.
+    /// Converts `time_ms`, a past reading of the cluster's agreed time, to what it would have been
+    /// if the latest forward jump of that time had already happened.
     pub fn corrected_ms(&self, time_ms: u64) -> u64 {
         let Correction { at_ms, by_ms } = self.correction();
         if time_ms >= at_ms {
@@ -142,11 +143,12 @@ pub(super) struct Clock {
     /// The node's clock at the last reading, in milliseconds.
     #[prost(uint64, tag = 1)]
     at_ms: u64,
-    /// The part of the group's time that slewing has yet to remove, in units of 1/[`SLEW_DIVISOR`]
-    /// ms.
+    /// How far the group's clock is ahead of the time that it follows, in units of
+    /// 1/[`SLEW_DIVISOR`] ms. The clock runs slightly slow (slews) until this is 0.
     #[prost(uint64, tag = 2)]
     ahead: u64,
-    /// What the group adds to the node's clock: the agreed offset minus the lag.
+    /// What the group adds to the node's clock: the offset to the time that the nodes agree on,
+    /// minus the group's lag behind that time.
     #[prost(sint64, tag = 3)]
     shift_ms: i64,
 }
@@ -199,7 +201,8 @@ impl Clock {
         self
     }
 
-    /// Adds `time_ms` to the part of the group's time that slewing has yet to remove.
+    /// Puts the group's clock `time_ms` further ahead of the time that it follows. It then runs
+    /// slightly slow until that lead is gone.
     fn add_ahead(&mut self, time_ms: u64) {
         let units = time_ms.saturating_mul(SLEW_DIVISOR);
         self.ahead = self.ahead.saturating_add(units);
@@ -225,7 +228,8 @@ impl Clock {
         self
     }
 
-    /// Whether the group's time is simply the agreed time.
+    /// Whether the group's clock shows exactly the time that the nodes agree on, with no lag and no
+    /// lead.
     pub(super) fn is_agreed_time(self, offset: ClockOffset) -> bool {
         self.ahead == 0 && offset == ClockOffset::Agreed(self.shift_ms)
     }

@@ -37,10 +37,11 @@ use crate::NodeId;
 /// The length in bytes of the field `head_len`, with which every envelope begins.
 const PREFIX_LEN: usize = 4;
 
-/// The length in bytes of the fence: the sender's recovery epoch, which precedes the Raft message.
+/// The length in bytes of the sender's recovery epoch (the *fence*), which precedes the encoded
+/// Raft message.
 const FENCE_LEN: usize = 8;
 
-/// The `head_len` that marks a log report.
+/// The value of `head_len` that says that a log report follows, and no Raft message.
 const REPORT_MARK: u32 = 0;
 
 /// The length in bytes of a log report without the `is_pair` byte.
@@ -98,7 +99,8 @@ pub(super) fn placeholder_len(entry: &Entry) -> Option<usize> {
     usize::try_from(u32::from_le_bytes(len)).ok()
 }
 
-/// A replica's report on its log: see [`super::log_loss`].
+/// A replica's report to its peers of where its log ends, and whether it may have lost the log: see
+/// [`super::log_loss`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LogReport {
     pub(super) from: NodeId,
@@ -112,7 +114,7 @@ pub(super) struct LogReport {
     pub(super) is_pair: bool,
 }
 
-/// Encodes a log report as an envelope.
+/// Encodes a log report in the wire format that replicas exchange.
 pub(super) fn encode_report(report: &LogReport) -> Bytes {
     let mut out = BytesMut::with_capacity(PREFIX_LEN + PAIR_REPORT_LEN);
     out.put_u32_le(REPORT_MARK);
@@ -149,7 +151,7 @@ pub(super) fn decode_report(mut bytes: &[u8]) -> Option<LogReport> {
     })
 }
 
-/// Encodes a repair message as an envelope.
+/// Encodes a repair request or answer in the wire format that replicas exchange.
 pub(super) fn encode_repair(message: &RepairMessage) -> Bytes {
     let mut out = REPAIR_MARK.to_vec();
     prost::Message::encode(message, &mut out).expect("a Vec grows as needed");

@@ -1,6 +1,12 @@
-//! Snapshots and log compaction. A group keeps its latest snapshot, the entries since the previous
-//! snapshot, and older entries that still hold a live message. [`GroupCore::reclaim`] leaves only
-//! the latter.
+//! Snapshots and log compaction.
+//!
+//! A snapshot does not hold the messages: they stay in their log entries. An applied entry is
+//! *live* while the state machine needs its payload, and *freed* after that. The *compacted* part
+//! of the log is no longer visible to Raft, but its live entries stay stored. *Retained* entries
+//! are covered by the snapshot, but not compacted yet.
+//!
+//! A group keeps its latest snapshot, the entries since the previous snapshot, and older live
+//! entries. [`GroupCore::reclaim`] leaves only the snapshot and the live entries.
 //!
 //! The entries that a member lacks stay for as long as they are cheaper to send than a snapshot
 //! with all live entries, and the node can [spare](super::spare) their space.
@@ -27,28 +33,32 @@ const SNAPSHOT_GROWTH_FACTOR: u64 = 8;
 /// amount that made the snapshot due.
 const POSTPONE_FACTOR: u64 = 4;
 
-/// However few entries are live, a reachable member may lag by this multiple of
-/// `Options::snapshot_log_bytes`. By default that is as much as can be in flight to it.
+/// A reachable member may lag by this multiple of `Options::snapshot_log_bytes` and still catch up
+/// from the log, however small a snapshot would be. By default that is as much as can be in flight
+/// to the member.
 const CATCH_UP_FACTOR: u64 = 16;
 
-/// A shared body is at least this many times as large as the reference that stands for it in a
-/// snapshot. The body itself is sent once for all groups, and only to a node that lacks it.
+/// A message body that the store shares among groups is at least this many times as large as the
+/// reference that stands for it in a snapshot. The body itself is sent once for all groups, and
+/// only to a node that lacks it.
 pub(super) const BODY_TO_REFERENCE_RATIO: u64 = 32;
 
-/// One request to the writer removes at most this many ranges of freed entries. A purge can free a
-/// million scattered entries, and the writer shares its time among groups only between requests.
+/// One request to the log writer removes at most this many ranges of entries that are no longer
+/// needed. A purge can free a million scattered entries, and the writer shares its time among
+/// groups only between requests.
 const REMOVED_RANGES_MAX: usize = 1_024;
 
-/// The space that a poll frees at the request of the replica's owner.
+/// Which log entries the next poll removes, after a call of `GroupCore::reclaim`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reclaim {
-    /// Remove the entries in the compacted part of the log that are no longer live.
+    /// Remove the entries in the compacted part of the log that the state machine no longer needs.
     FreedEntries,
-    /// Also take a snapshot, and compact the log up to the last applied entry.
+    /// Remove the unneeded entries of the compacted part, and also take a snapshot and compact the
+    /// log up to the last applied entry.
     AppliedLog,
 }
 
-/// Where the stager has stored a peer's snapshot.
+/// Where in the store a peer's snapshot is, which has arrived but is not installed yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StagedSnapshot {
     pub(super) generation: u32,
@@ -136,7 +146,8 @@ impl<M: Machine> GroupCore<M> {
         index
     }
 
-    /// Estimates the bytes that it takes to send a snapshot with its live entries.
+    /// Estimates the bytes that it takes to send a snapshot, together with the log entries that the
+    /// state machine still needs.
     pub(super) fn snapshot_cost(&self) -> u64 {
         // A snapshot has only references to its shared bodies.
         let shared_bytes = self.raw_node.store().shared_bytes();
@@ -144,7 +155,8 @@ impl<M: Machine> GroupCore<M> {
         self.machine.live_bytes().saturating_sub(saved_bytes)
     }
 
-    /// On a leader: the index after which `member` needs the log. `None` if it needs a snapshot.
+    /// On a leader: the log index after which `member` still needs entries. `None` if those entries
+    /// are compacted, so that it needs a snapshot.
     pub(super) fn log_needed_by(&self, member: NodeId, progress: &Progress) -> Option<u64> {
         let compacted_index = self.state().compacted_index;
         let snapshot_in_flight = self.snapshots_in_flight.get(&member).copied();
@@ -178,8 +190,8 @@ impl<M: Machine> GroupCore<M> {
         self.applied > self.state().snapshot_index
     }
 
-    /// Removes compacted entries that are no longer live, and takes a snapshot once the log has
-    /// grown enough.
+    /// Removes the entries in the compacted part of the log that the state machine no longer needs.
+    /// Takes a snapshot once the log has grown enough.
     pub(super) fn compact(&mut self, out: &mut Vec<Effect<M::Effect>>) {
         let is_snapshot_due = self.decide_on_snapshot();
         let mut writes = Vec::new();
@@ -201,7 +213,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// The size of the applied entries that are stored whether or not they are live, in bytes.
+    /// The size in bytes of the applied entries that are not compacted yet. They stay stored
+    /// whether or not the state machine needs them.
     pub fn uncompacted_bytes(&self) -> u64 {
         self.raw_node.store().state.retained_bytes + self.log_bytes_since_snapshot
     }
@@ -213,16 +226,17 @@ impl<M: Machine> GroupCore<M> {
         state.compacted_index < state.snapshot_index
     }
 
-    /// Whether compacted entries that are no longer live wait for the next applied entry to be
-    /// removed.
+    /// Whether the compacted part of the log has entries that the state machine no longer needs,
+    /// and that are not removed yet. They are removed when the next entry is applied.
     pub fn has_freed_entries(&self) -> bool {
         let compacted = self.raw_node.store().state.compacted_index;
         self.freed.iter().any(|index| *index <= compacted)
     }
 
-    /// Removes the freed entries without waiting for further entries. With `should_compact`, also
-    /// takes a snapshot and removes every applied entry that is not live, unless a reachable peer
-    /// still lacks one. [`GroupCore::poll`] must follow.
+    /// Makes the next poll remove the compacted entries that the state machine no longer needs,
+    /// without waiting for a new entry. With `should_compact`, the poll also takes a snapshot and
+    /// removes all other applied entries that are not needed, unless a reachable peer still lacks
+    /// one. [`GroupCore::poll`] must follow.
     pub fn reclaim(&mut self, should_compact: bool) {
         self.reclaim = if should_compact && self.can_compact_applied_log() {
             Some(Reclaim::AppliedLog)
@@ -265,9 +279,9 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Removes the freed entries that lie in the compacted part of the log; a later snapshot
-    /// removes the other freed entries. The last `Write::Remove` goes into `writes`, and any before
-    /// it into `out` as separate requests.
+    /// Removes the entries that the state machine no longer needs, if they lie in the compacted
+    /// part of the log. A later snapshot removes the other ones. The last `Write::Remove` goes into
+    /// `writes`, and any before it into `out` as separate requests.
     pub(super) fn remove_freed(
         &mut self,
         writes: &mut Vec<Write>,
@@ -393,8 +407,9 @@ impl<M: Machine> GroupCore<M> {
         state.lost.retain(|index| self.machine.is_live(*index));
     }
 
-    /// Removes the entries up to `index` that are not live. The caller must make sure that `writes`
-    /// also stores the replica state, and that the stored snapshot is of the present machine.
+    /// Compacts the log up to `index`: removes the entries that the state machine no longer needs.
+    /// The caller must make sure that `writes` also stores the replica state, and that the stored
+    /// snapshot matches the machine's present state.
     pub(super) fn compact_to(&mut self, index: u64, writes: &mut Vec<Write>) {
         assert!(index <= self.applied, "only applied entries are compacted");
         let old_compacted_index = self.state().compacted_index;
@@ -419,8 +434,9 @@ impl<M: Machine> GroupCore<M> {
         state.compacted_term = terms::at(&state.terms, index);
     }
 
-    /// Installs the staged snapshot that `snapshot` announces: restores the machine from it, and
-    /// adds the writes that make its generation replace this replica's log.
+    /// Installs a peer's snapshot, whose data is stored already and whose Raft metadata is
+    /// `snapshot`. Restores the state machine from it, and adds the writes that replace this
+    /// replica's log with the snapshot's entries.
     pub(super) fn install_snapshot(
         &mut self,
         snapshot: &Snapshot,

@@ -13,15 +13,16 @@ use super::{Effect, Error, GroupCore, is_majority};
 use crate::NodeId;
 use crate::machine::Machine;
 
-/// The rounds in which a leader has asked its voters to confirm its leadership.
+/// A leader's numbered ReadIndex requests (rounds), in which it asks the voters to confirm that it
+/// still leads, and their answers.
 #[derive(Default)]
 pub(super) struct Confirmations {
-    /// The latest round. The count goes on across terms, so an answer never counts for a later
-    /// term.
+    /// The number of the latest round of requests. The count goes on across terms, so an answer
+    /// never counts for a later term.
     pub(super) round: u64,
     /// The latest round that each peer has answered.
     answered_rounds: BTreeMap<NodeId, u64>,
-    /// The questions and answers that the next poll sends.
+    /// The ReadIndex requests and responses that the next poll sends.
     outbox: Vec<Message>,
 }
 
@@ -40,8 +41,8 @@ impl<M: Machine> GroupCore<M> {
         round
     }
 
-    /// Whether a majority of the voters has answered this round of the present term, or a later
-    /// round.
+    /// Whether a majority of the voters has confirmed this replica's leadership, by answering the
+    /// request with the number `round` or a later one. `round` must be from the present term.
     ///
     /// # Panics
     /// If [`GroupCore::confirm_leadership`] has not returned `round` yet.
@@ -57,7 +58,8 @@ impl<M: Machine> GroupCore<M> {
         is_majority(confirming_voters.count(), self.members.len())
     }
 
-    /// Answers a leader's request for a confirmation, or records a voter's answer.
+    /// Handles a ReadIndex message: answers a leader that asks whether it still leads, or records a
+    /// voter's answer.
     pub(super) fn receive_confirmation(&mut self, message: &Message) {
         // A replica that has lost its log may have voted in a later term.
         if message.term != self.raw_node.raft.term || self.may_have_lost_log() {
@@ -74,7 +76,7 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Queues a request or an answer for `round`, which the next poll sends.
+    /// Queues a ReadIndex request or response with the number `round`, which the next poll sends.
     fn queue_confirmation(&mut self, kind: MessageType, to: NodeId, round: u64) {
         self.confirmations.outbox.push(Message {
             msg_type: kind as i32,
@@ -86,7 +88,7 @@ impl<M: Machine> GroupCore<M> {
         });
     }
 
-    /// Sends the queued requests and answers. They do not wait for any write.
+    /// Sends the queued ReadIndex requests and responses. They do not wait for any write.
     pub(super) fn send_confirmations(
         &mut self,
         out: &mut Vec<Effect<M::Effect>>,

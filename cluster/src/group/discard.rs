@@ -8,6 +8,10 @@
 //!                                   ─▶ its owner opens it again, empty; the transfer goes on, or is repeated
 //! ```
 //!
+//! The *stager* stores incoming snapshots until they are installed. The *mark* is the flag
+//! `may_have_lost_log` in the replica's stored state. A *survey* asks all peers for summaries of
+//! their logs.
+//!
 //! # Why no committed entry is lost
 //!
 //! The snapshot covers the committed entries up to an index S, and this replica's log does not have
@@ -51,19 +55,19 @@ use crate::NodeId;
 use crate::log::{ReplicaState, Write};
 use crate::machine::Machine;
 
-/// Discarding a log costs the replica its vote, so a small log is kept. While the transfer goes on,
-/// the log must be larger than `Options::snapshot_log_bytes`. Once the transfer is refused, that
-/// threshold is divided by this number. An idle queue frees its garbage at once from the same size
-/// on.
+/// Discarding a log costs the replica its vote, so a small log is kept. While the snapshot is still
+/// arriving, the log must be larger than `Options::snapshot_log_bytes`. Once the snapshot is
+/// refused, that threshold is divided by this number. The result is also the size from which an
+/// idle queue frees its garbage at once.
 const REFUSED_THRESHOLD_DIVISOR: u64 = 16;
 
-/// The stager's report that a snapshot does not fit beside the replica's log.
+/// The report to a replica that an incoming snapshot does not fit on the disk beside its log.
 #[derive(Clone, Debug)]
 pub struct Shortage {
     /// The Raft message that announces the snapshot.
     pub message: Bytes,
-    /// A generation that is not in use, for the replica's empty log. All reports of one transfer
-    /// have the same generation.
+    /// An unused generation number, under which the replica stores its empty log if it discards the
+    /// old one. All reports of one transfer have the same number.
     pub generation: u32,
     /// The transfer has ended, because it would have filled the disk.
     pub is_refused: bool,
@@ -93,8 +97,8 @@ impl OversizedSnapshot {
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Handles the report that a snapshot lacks room. If discarding the log would help, asks the
-    /// peers whether they have the entries that this replica would give up.
+    /// Handles the report that an incoming snapshot does not fit on the disk. If discarding the log
+    /// would help, asks the peers whether they have the entries that this replica would give up.
     pub(super) fn handle_shortage(&mut self, shortage: &Shortage) {
         let Some(decoded) = codec::decode(shortage.message.clone()) else {
             return;
@@ -131,7 +135,8 @@ impl<M: Machine> GroupCore<M> {
         self.peer_queries.request_survey();
     }
 
-    /// Whether the log is so large that its space is worth the replica's vote.
+    /// Whether the log is so large that discarding it is worth the cost: the replica then has no
+    /// vote until it has caught up.
     fn is_log_worth_discarding(&self, shortage: &Shortage) -> bool {
         let mut threshold_bytes = self.options.snapshot_log_bytes;
         if shortage.is_refused {
@@ -140,9 +145,9 @@ impl<M: Machine> GroupCore<M> {
         self.machine.live_bytes() + self.uncompacted_bytes() > threshold_bytes
     }
 
-    /// Whether the owner must now call
-    /// [`GroupShell::discard_log`](super::shell::GroupShell::discard_log), to make room for a
-    /// snapshot. Must follow a poll.
+    /// Whether the caller must now call
+    /// [`GroupShell::discard_log`](super::shell::GroupShell::discard_log), to make room on the disk
+    /// for an incoming snapshot. Call this only after `GroupCore::poll`.
     pub fn must_discard_log(&self) -> bool {
         self.oversized_snapshot.is_some_and(|snapshot| {
             self.is_log_replaced_by(&snapshot) && self.has_majority_applied(&snapshot)

@@ -12,6 +12,9 @@
 //!
 //! This module measures nothing itself: the node reports its free space with
 //! [`DiskSpace::record_measurement`].
+//!
+//! A group's *claim* is the size of its spare entries, as it has reported them. A *transfer* is an
+//! incoming snapshot.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,17 +25,18 @@ use parking_lot::{Condvar, Mutex};
 use crate::GroupId;
 use crate::metrics::METRICS;
 
-/// Spare entries may take the space that is left above the alarm's limit, divided by this number.
-/// So when they have to go, twice their size is still free, which covers the writes that arrive
-/// until the store has freed them.
+/// The log entries that are only kept for lagging members may take the free space above the disk
+/// alarm's limit, divided by this number. So when they have to go, twice their size is still free,
+/// which covers the writes that arrive until the store has freed them.
 const SPARE_SHARE_DIVISOR: u64 = 2;
 
 /// A snapshot fits beside the old log if it needs at most the space above the alarm's limit,
 /// divided by this number. A node receives two snapshots at a time.
 const SNAPSHOT_SHARE_DIVISOR: u64 = 2;
 
-/// One measurement asks at most this many groups to remove their spare entries. Each may have to be
-/// woken, and the sweep too keeps no more woken replicas at work.
+/// After one measurement of the disk, at most this many groups are asked to remove the entries that
+/// they keep for lagging members. Each may be dormant and have to be woken, and the node's
+/// background work on dormant replicas has the same limit for woken ones.
 const ASKED_GROUPS_MAX: usize = 256;
 
 /// A measurement of the disk, in bytes.
@@ -51,7 +55,8 @@ impl FreeSpace {
     }
 }
 
-/// The space that one group takes for spare entries.
+/// The disk space that one group takes for spare entries: those that it only keeps so that other
+/// members can catch up from the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SpareClaim {
     /// The estimated size of the spare entries.
@@ -78,7 +83,8 @@ pub struct DiskSpace {
     state: Mutex<State>,
     /// Wakes the paused transfers after each measurement.
     has_changed: Condvar,
-    /// How often transfers pause in one shortage before they go on and raise the alarm.
+    /// How many times in a row snapshot transfers wait for free space, before they write anyway and
+    /// so raise the disk alarm.
     pauses_max: u32,
 }
 
@@ -106,9 +112,9 @@ impl DiskSpace {
     /// at the same interval.
     pub const INTERVAL: Duration = Duration::from_millis(100);
 
-    /// Creates the account of a disk that counts as unlimited until it is measured. A transfer that
-    /// lacks space waits for up to `patience`, which is how long the store can take to free what
-    /// was removed.
+    /// Creates the free-space tracker of a disk, which counts as unlimited until it is measured. A
+    /// snapshot transfer that lacks space waits for up to `patience`, which is how long the store
+    /// can take to free what was removed.
     pub fn with_patience(patience: Duration) -> Self {
         let state = State {
             free: FreeSpace {
@@ -127,12 +133,12 @@ impl DiskSpace {
         }
     }
 
-    /// Records a measurement. Returns the groups that must get
-    /// [`Event::RemoveSpareEntries`](super::Event::RemoveSpareEntries), so that the remaining spare
-    /// entries fit their share.
+    /// Records a measurement of the disk's free space. Returns the groups that must get
+    /// [`Event::RemoveSpareEntries`](super::Event::RemoveSpareEntries), so that the entries that
+    /// are only kept for lagging members fit into their share of that space.
     ///
-    /// The claims of these groups are dropped, and each group renews what it still keeps. So a
-    /// group that cannot answer is not asked again in place of the others.
+    /// The sizes that these groups have reported are forgotten, and each group reports again what
+    /// it still keeps. So a group that cannot answer is not asked again in place of the others.
     pub fn record_measurement(&self, free: FreeSpace) -> Vec<GroupId> {
         let mut state = self.state.lock();
         state.free = free;
@@ -163,8 +169,9 @@ impl DiskSpace {
         asked_groups
     }
 
-    /// Whether the disk has room for `bytes` of optional data. Such data must fit into the share
-    /// for spare entries, together with the spare entries that exist.
+    /// Whether the disk has room for `bytes` of optional data. Together with the log entries that
+    /// are only kept for lagging members, such data may take half of the free space above the disk
+    /// alarm's limit.
     pub fn can_spare(&self, bytes: u64) -> bool {
         let state = self.state.lock();
         state.spare_bytes.saturating_add(bytes) <= state.free.above_alarm / SPARE_SHARE_DIVISOR
@@ -180,7 +187,8 @@ impl DiskSpace {
         self.claim(group, SpareClaim::default());
     }
 
-    /// Replaces what is known about a group's spare entries.
+    /// Records how much space `group` takes for entries that it only keeps for lagging members,
+    /// replacing its last report.
     pub(super) fn claim(&self, group: GroupId, claim: SpareClaim) {
         self.state.lock().set_claim(group, claim);
     }
@@ -223,7 +231,8 @@ impl DiskSpace {
 }
 
 impl State {
-    /// Replaces a group's claim, and keeps the sum of all claims up to date.
+    /// Replaces the size that `group` has reported for its removable (spare) entries, and keeps the
+    /// sum for all groups up to date.
     fn set_claim(&mut self, group: GroupId, claim: SpareClaim) {
         if let Some(old_claim) = self.claims.remove(&group) {
             self.spare_bytes -= old_claim.bytes;

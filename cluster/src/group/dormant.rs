@@ -1,11 +1,13 @@
-//! A dormant replica: what is left of a settled one without raft-rs and without its machine.
+//! A dormant replica: an idle replica that is reduced to a small record, without raft-rs and
+//! without its state machine. Only a *settled* replica becomes dormant: one whose whole log is
+//! applied, and that has nothing in flight.
 //!
-//! To Raft, a dormant replica is one that is paused. It keeps its term, its vote and, within one
-//! incarnation of its node, its leadership, so waking it needs no election and no disk. Its owner
-//! tells it which peers it can no longer vouch for.
+//! To Raft, a dormant replica is one that is paused. It keeps its term, its vote and, until its
+//! node restarts, its leadership, so waking it needs no election and no disk. The code that holds
+//! the record tells it when a peer may have restarted or missed messages.
 //!
-//! Dormant replicas compare their [`Digest`]s instead of exchanging heartbeats. That decides who is
-//! woken, never what is committed.
+//! Dormant replicas compare their [`Digest`]s (recovery epoch, term and last applied index) instead
+//! of exchanging heartbeats. That decides who is woken, never what is committed.
 
 use std::sync::Arc;
 
@@ -23,7 +25,8 @@ use crate::log::{LogStore, ReplicaState, Write};
 use crate::machine::Machine;
 use crate::{GroupId, NodeId};
 
-/// How many ticks a woken replica without a leader waits for the one whose turn it is to campaign.
+/// How many extra ticks a woken replica without a leader waits before it campaigns, so that the
+/// voter that is first in the campaign order can win.
 const WOKEN_DELAY_TICKS: u64 = 2;
 
 /// The compact record of an idle replica, whose whole log is stored, committed and applied.
@@ -43,7 +46,7 @@ pub struct DormantGroup {
     wake_state: Box<[u8]>,
 }
 
-/// Says which replica is meant, and where its log is.
+/// Identifies a replica by its node and its group, and holds the store that has its log.
 pub(super) struct ReplicaLocation {
     pub(super) node: NodeId,
     pub(super) group: GroupId,
@@ -56,7 +59,8 @@ pub(super) struct ReplicaLocation {
 struct WakeState {
     #[prost(message, required, tag = 1)]
     state: ReplicaState,
-    /// The state was never written.
+    /// Whether the replica is new, so that `state` is not on the disk yet and must be written when
+    /// it wakes.
     #[prost(bool, tag = 2)]
     is_new: bool,
     #[prost(uint64, tag = 3)]
@@ -71,29 +75,35 @@ struct WakeState {
     snapshot_bytes: u64,
     #[prost(uint64, tag = 8)]
     log_needed_after: u64,
-    /// The last round of leadership confirmations. Late answers must not count for a later round.
+    /// The number of the last ReadIndex round, in which a leader asks the voters to confirm that it
+    /// still leads. It is kept so that late answers do not count for a later round.
     #[prost(uint64, tag = 9)]
     round: u64,
-    /// The nonce of the last question to the peers, counted from the incarnation's first nonce.
-    /// Late answers must not count for a later question.
+    /// The nonce of the replica's last repair request to its peers, as an offset from the first
+    /// nonce of this run of the node. It is kept so that late answers do not count for a later
+    /// request.
     #[prost(uint64, tag = 10)]
     nonce: u64,
     /// The number of entries that the replica has read from the disk.
     #[prost(uint64, tag = 11)]
     reads: u64,
+    /// On a leader: the clock that stamps its entries, unless that clock can simply be started
+    /// again.
     #[prost(message, optional, tag = 12)]
     clock: Option<Clock>,
-    /// On a leader: what each member has acknowledged. A member that has less has lost entries.
+    /// On a leader: the last index that each voter has acknowledged. A voter whose log later turns
+    /// out to be shorter has lost entries.
     #[prost(uint64, repeated, tag = 13)]
     matched: Vec<u64>,
 }
 
-/// Whether the replica with `digest` has missed something that the one with `other` has.
+/// Whether the replica that `digest` describes is behind the one that `other` describes, by
+/// recovery epoch, then term, then applied index.
 fn is_behind(digest: &Digest, other: &Digest) -> bool {
     progress_key(digest) < progress_key(other)
 }
 
-/// The key that orders the digests of one group by how far their replicas have come.
+/// The sort key that orders the replicas of one group from the least to the most up to date.
 fn progress_key(digest: &Digest) -> impl Ord {
     (digest.recovery_epoch, digest.term, digest.applied)
 }
@@ -125,8 +135,8 @@ impl DormantGroup {
         self.same_log_bits & self.member_bit(member) != 0
     }
 
-    /// Forgets that `peer` has the same log, and that it leads. The owner calls this when the peer
-    /// may have restarted, or messages may have been lost.
+    /// Forgets that `peer` has the same log as this replica, and that it is the leader. Call this
+    /// when the peer may have restarted, or messages may have been lost.
     pub fn forget_peer(&mut self, peer: NodeId) {
         self.same_log_bits &= !self.member_bit(peer);
         self.forget_leadership_of(peer);
@@ -139,7 +149,9 @@ impl DormantGroup {
         }
     }
 
-    /// The digest that this replica of `group`, which is on `node`, sends to its peers.
+    /// Summarizes this replica of `group`, which is on `node`, for its peers: its term, its last
+    /// index and whether it leads. The peers compare that digest with their own to find out who is
+    /// behind.
     pub fn digest(&self, node: NodeId, group: GroupId) -> Digest {
         Digest {
             group,
@@ -223,8 +235,9 @@ impl DormantGroup {
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Whether the replica could fall dormant: it is a voter with an intact log that is all
-    /// applied, and nothing is in flight.
+    /// Whether the replica may become dormant, that is, be reduced to a small record without an
+    /// actor. It must be a voter in a group without learners, its log must be intact and all
+    /// applied, and nothing may be in flight.
     pub fn is_settled(&self) -> bool {
         let raft = &self.raw_node.raft;
         let has_stable_role = self.role == Role::Leader || raft.state == StateRole::Follower;
@@ -255,7 +268,8 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// Returns the write that stores the commit index, unless the stored one is up to date. With
-    /// it, a restarted node finds this replica settled. The caller must submit the write.
+    /// that index, the replica can apply its whole log after a restart without a leader. The caller
+    /// must submit the write.
     pub(super) fn take_commit_write(&mut self) -> Option<Write> {
         if !self.has_unstored_commit {
             return None;
@@ -273,7 +287,8 @@ impl<M: Machine> GroupCore<M> {
         self.into_dormant_with(&wake_state)
     }
 
-    /// Reduces this settled replica to a dormant record that is woken with `wake_state`.
+    /// Reduces this idle replica to a dormant record, and hands back its state machine. The record
+    /// keeps `wake_state` for the time when the replica is woken.
     fn into_dormant_with(self, wake_state: &WakeState) -> (DormantGroup, M) {
         assert!(self.is_settled(), "only a settled replica falls dormant");
 
@@ -296,7 +311,8 @@ impl<M: Machine> GroupCore<M> {
         (dormant, self.machine)
     }
 
-    /// Whether this settled replica knows that `member` has the same log and commit index.
+    /// Whether this idle replica, whose whole log is applied, knows that `member` has the same log
+    /// and commit index.
     fn knows_same_log(&self, member: NodeId) -> bool {
         if member == self.node {
             return true;
@@ -446,8 +462,9 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Compares the digest of a dormant peer with this replica, and returns this replica's digest
-    /// as the answer. There is no answer while this replica may have lost its log or repairs it.
+    /// Compares `digest`, the summary of a dormant peer's log position, with this replica. Returns
+    /// this replica's digest as the answer, or `None` while this replica may have lost its log or
+    /// repairs it.
     ///
     /// If the peer is ahead, this replica looks for its leader, which may be dormant too.
     /// [`GroupCore::poll`] must follow.
@@ -483,9 +500,9 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Opens a replica and applies its log, without writing or sending anything. Returns it as a
-    /// dormant one if it is settled and passes `is_idle`. Otherwise, and after any error, returns
-    /// `None`: the replica then needs an actor.
+    /// Opens a replica and applies its log, without writing or sending anything. If it has nothing
+    /// left to do and passes `is_idle`, returns it as a dormant record, with its state machine.
+    /// Otherwise, and after any error, returns `None`: the replica then needs an actor.
     pub(super) fn load(
         location: ReplicaLocation,
         members: &[NodeId],
@@ -496,8 +513,8 @@ impl<M: Machine> GroupCore<M> {
         let ReplicaLocation { node, group, store } = location;
         let stored_state = store.state(group).ok()?;
 
-        // The index of a deep backlog takes long to restore, and its actor's start can wait for
-        // that.
+        // A snapshot of several chunks, such as that of a long queue, takes long to restore. That
+        // is left until the replica's actor starts.
         if let Some(state) = &stored_state
             && state.snapshot_chunks > 1
         {
@@ -524,7 +541,8 @@ impl<M: Machine> GroupCore<M> {
     }
 }
 
-/// Whether a replica that was just opened can fall dormant without performing `effect`.
+/// Whether a replica that was just opened can become dormant although `effect` is never carried
+/// out.
 ///
 /// It can skip a write of the state that is stored already. If there is no `stored_state`, it
 /// writes its first state when it is woken.

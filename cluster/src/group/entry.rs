@@ -22,7 +22,8 @@ pub(super) const ENTRY_HEADER_LEN: usize = 10;
 /// first byte of their payload says which kind they are.
 pub(super) const INTERNAL_VERSION: u16 = 0;
 
-/// The payload of an entry, as the group's owner reads it from the log.
+/// The payload of a log entry with its timestamp, as `GroupCore::payload` reads it back from the
+/// log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Payload {
     /// The entry's timestamp, which the machine got as [`crate::machine::Meta::time_ms`].

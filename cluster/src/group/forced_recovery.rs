@@ -15,6 +15,9 @@
 //!   learn of the recovery, they are fenced off: every message carries the recovery epoch, and a
 //!   replica ignores older epochs. Unless it is empty, it also ignores newer epochs, until its
 //!   owner tells it of the recovery.
+//!
+//! A *placement epoch* is the number of a decision about which nodes have the group's replicas.
+//! Later decisions have greater epochs.
 
 use raft::eraftpb::ConfState;
 

@@ -53,17 +53,19 @@ const READMISSION_TAG: u8 = 1;
 /// The length in bytes of a readmission entry's payload without the members.
 const READMISSION_FIXED_LEN: usize = 25;
 
-/// The number of the write that ends the log-loss state. It cannot collide with `Ready` numbers,
-/// which count from 1.
+/// The number by which the log writer reports the write that gives a replica its vote back after a
+/// log loss. It cannot collide with `Ready` numbers, which count from 1.
 pub(super) const EXIT_WRITE_NUMBER: u64 = u64::MAX;
 
-/// A replica with log loss reports on every tick for this many ticks.
+/// A replica that may have lost its log tells its peers so on every tick, for this many ticks.
 const EAGER_REPORT_TICKS: u64 = 10;
 
-/// The interval at which a replica with log loss reports after [`EAGER_REPORT_TICKS`].
+/// After the first [`EAGER_REPORT_TICKS`], a replica that may have lost its log tells its peers so
+/// at this interval.
 const REPORT_PERIOD_TICKS: u64 = 10;
 
-/// A report of an empty log expires after this many ticks. Its sender repeats it before then.
+/// A peer's report that its log is empty counts towards bootstrapping a new group for this many
+/// ticks. The peer repeats the report before then.
 const REPORT_VALID_TICKS: u64 = 20;
 
 /// A replica's state for handling its own log loss and that of its peers.
@@ -73,30 +75,33 @@ pub(super) struct LogLoss {
     ticks: u64,
     /// In the log-loss state: the tick at which each peer last reported an empty log.
     empty_peers: BTreeMap<NodeId, u64>,
-    /// As a leader: the peers that asked to be readmitted.
+    /// On a leader: the peers that have reported a log loss, and so asked to get their votes back.
     readmissions: BTreeMap<NodeId, Readmission>,
     /// The replica state has changed, and the next poll must persist it.
     must_store_state: bool,
-    /// The next poll must send a log report to the peers.
+    /// The next poll must send the peers a log report, which says where this replica's log ends and
+    /// whether it may have been lost.
     is_report_due: bool,
     /// In the log-loss state: the last leader or candidate that assumed this replica still had its
     /// log.
     contacted_by: Option<NodeId>,
-    /// A single peer that must get a log report: either the only other voter, which has lost its
-    /// log and may not know that the group has just two voters, or a leader that overestimates this
-    /// replica's log.
+    /// A single peer that the next poll must tell where this replica's log ends. It is either the
+    /// only other voter, which has lost its log and may not know that the group has just two
+    /// voters, or a peer that overestimates this replica's log or is ahead of it.
     report_to: Option<NodeId>,
     /// In the log-loss state, in a group of two voters: the other voter, once it has reported that
     /// its log is intact.
     intact_partner: Option<NodeId>,
-    /// While waiting for an existing group: the voters that this replica would have bootstrapped
-    /// with, which may not know that the group exists; or those of [`GroupCore::seek_group`].
+    /// The nodes that this replica sends its log reports to while it knows no members. They are
+    /// either the voters that it would have bootstrapped with, which may not know that the group
+    /// exists, or the nodes given to [`GroupCore::seek_group`].
     initial_voters: Vec<NodeId>,
     /// Set while the write that ends the log-loss state is due or in flight.
     exit: Option<LogLossExit>,
 }
 
-/// The progress of the write that ends the log-loss state.
+/// The progress of the write that records that a replica has recovered from its log loss, and may
+/// vote again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LogLossExit {
     /// The next poll must emit the write.
@@ -112,7 +117,8 @@ struct Readmission {
     incarnation: u64,
     /// The leader's term at that time. The record is void in any other term.
     term: u64,
-    /// The index of the readmission entry; `None` if it is not appended yet.
+    /// The index of the log entry that gives the peer its vote back; `None` if it is not appended
+    /// yet.
     index: Option<u64>,
 }
 
@@ -122,7 +128,8 @@ impl<M: Machine> GroupCore<M> {
         self.state().may_have_lost_log || self.is_leaving_log_loss()
     }
 
-    /// Whether the write that ends the log-loss state is due or in flight.
+    /// Whether this replica has recovered from its log loss, but the write that records that is
+    /// still due or in flight.
     fn is_leaving_log_loss(&self) -> bool {
         self.log_loss.exit.is_some()
     }
@@ -139,7 +146,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Enters the log-loss state, because this empty replica has learnt that it once had entries.
+    /// Marks this empty replica as having lost its log, because it has learnt that it once had
+    /// entries. It then has no vote until it has caught up.
     pub(super) fn enter_log_loss(&mut self) {
         assert_eq!(
             self.last_index(),
@@ -302,7 +310,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Handles a peer's log report.
+    /// Handles a peer's report on where its log ends and whether it may have lost it. Depending on
+    /// this replica's state, that can bootstrap a new group, or make a leader restore the peer.
     pub(super) fn receive_report(&mut self, report: &LogReport) {
         let peer = report.from;
         if report.is_pair && peer != self.node {
@@ -387,9 +396,9 @@ impl<M: Machine> GroupCore<M> {
         self.try_bootstrap();
     }
 
-    /// Handles a report from a replica without log loss. If its log is shorter than it had
-    /// acknowledged, it was removed and recreated before the group noticed. It has inherited the
-    /// tombstone of its predecessor, and needs the whole log.
+    /// Handles a log report from a peer that does not claim to have lost its log. If its log is
+    /// shorter than it had acknowledged, its replica was removed and recreated before the group
+    /// noticed. A leader then sends it the whole log again.
     fn handle_intact_report(&mut self, report: &LogReport) {
         let matched_index = self.matched_index(report.from);
         // A last index of 1 may mean an empty log: see `log_report`.
@@ -553,8 +562,8 @@ impl<M: Machine> GroupCore<M> {
         readmission.filter(|readmission| readmission.term == self.raw_node.raft.term)
     }
 
-    /// Whether `member` has reported log loss in this term, and its commit index has not reached
-    /// its readmission entry yet.
+    /// Whether `member` has reported a log loss in this term, and its commit index has not yet
+    /// reached the entry that gives it its vote back.
     pub(super) fn is_readmitting(&self, member: NodeId) -> bool {
         let Some(readmission) = self.current_readmission(member) else {
             return false;
@@ -565,9 +574,9 @@ impl<M: Machine> GroupCore<M> {
         readmission.index.is_none_or(|index| member_commit < index)
     }
 
-    /// On a leader: handles a member's report of log loss. The first report of an incarnation
-    /// resets the member's progress. A readmission entry is appended unless one is on its way to
-    /// it.
+    /// On a leader: handles a member's report that it may have lost its log. Appends a readmission
+    /// entry, which gives the member its vote back, unless one is on its way. The first report
+    /// since the member's node has started also resets what the member has acknowledged.
     fn readmit(&mut self, report: &LogReport) {
         assert!(self.is_raft_leader(), "only a leader readmits a replica");
         let peer = report.from;
@@ -611,8 +620,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Records that the sender of `report` awaits its readmission, by the entry at `index` if there
-    /// is one yet.
+    /// Records that the sender of `report` waits to get its vote back. `index` is that of the
+    /// readmission entry that grants it, if one is appended yet.
     fn record_readmission(&mut self, report: &LogReport, index: Option<u64>) {
         let readmission = Readmission {
             incarnation: report.incarnation,
@@ -622,7 +631,8 @@ impl<M: Machine> GroupCore<M> {
         self.log_loss.readmissions.insert(report.from, readmission);
     }
 
-    /// Encodes the payload of the entry that readmits the sender of `report`.
+    /// Encodes the payload of the readmission entry, which gives the sender of `report` its vote
+    /// back after a log loss.
     fn encode_readmission(&self, report: &LogReport) -> Bytes {
         let members = self.conf_state();
         let mut payload = BytesMut::with_capacity(READMISSION_FIXED_LEN + members.encoded_len());
@@ -634,8 +644,9 @@ impl<M: Machine> GroupCore<M> {
         payload.freeze()
     }
 
-    /// Applies the `payload` of a committed readmission entry. If the entry is for this replica, it
-    /// ends the log-loss state. Any other internal entry is ignored.
+    /// Applies the `payload` of a committed readmission entry, which gives a replica its vote back
+    /// after a log loss. If the entry names this replica, the replica leaves the log-loss state.
+    /// Any other internal entry is ignored.
     pub(super) fn apply_readmission(
         &mut self,
         mut payload: &[u8],

@@ -26,6 +26,9 @@
 //!
 //! Each membership change also lists the previous members. So a replica that started without
 //! knowing the members learns them from the first such entry, or from a snapshot.
+//!
+//! A *placement epoch* is the number of a decision about which nodes have the group's replicas. A
+//! *readmission* is the entry that gives a replica its vote back after it may have lost its log.
 
 use prost_raft::Message as _;
 use raft::StateRole;
@@ -73,7 +76,8 @@ pub struct TargetMembers<'a> {
 pub(super) struct DurabilityProbe {
     /// The index of the entry.
     index: u64,
-    /// The voters that knew the change to be committed when the entry was appended.
+    /// The voters that knew the last membership change to be committed when the probe entry was
+    /// appended.
     informed_voters: Vec<NodeId>,
 }
 
@@ -166,8 +170,8 @@ impl<M: Machine> GroupCore<M> {
         false
     }
 
-    /// Appends a new probe entry, if a majority of the voters knows that the last membership change
-    /// is committed.
+    /// Appends the empty entry whose acknowledgements prove that the last membership change is
+    /// durable. Does so only if a majority of the voters knows that the change is committed.
     fn try_propose_durability_probe(&mut self) {
         let mut informed_voters = self.members.clone();
         informed_voters.retain(|&voter| {
@@ -203,8 +207,8 @@ impl<M: Machine> GroupCore<M> {
         self.raw_node.raft.lead_transferee.is_some()
     }
 
-    /// On a leader: whether the replica on `member` is reachable, lags only slightly, and is not in
-    /// the log-loss state. This replica itself always counts as caught up.
+    /// On a leader: whether the replica on `member` is reachable, lags only slightly, and is not
+    /// recovering from the loss of its log. This replica itself always counts as caught up.
     pub fn has_caught_up(&self, member: NodeId) -> bool {
         if member == self.node {
             return true;
@@ -213,8 +217,8 @@ impl<M: Machine> GroupCore<M> {
         lags_slightly && self.has_whole_log(member) && !self.is_down(member)
     }
 
-    /// On a leader: whether the follower on `member` has answered in this term, and is not in the
-    /// log-loss state.
+    /// On a leader: whether the follower on `member` has answered in this term, and is not
+    /// recovering from the loss of its log. The follower may still lag.
     pub(super) fn has_whole_log(&self, member: NodeId) -> bool {
         let Some(progress) = self.progress(member) else {
             return false;
@@ -507,8 +511,9 @@ impl<M: Machine> GroupCore<M> {
         out.push(Effect::Members);
     }
 
-    /// Tells the voters, with a pre-vote request, that this removed or sick leader has stepped
-    /// down. Idle followers do not tick, and would follow it forever. Their answers do not matter.
+    /// Tells the voters, with a pre-vote request, that this replica has stepped down as leader
+    /// because it was removed or its disk is hung or slow. Idle followers do not tick, and would
+    /// otherwise follow it forever. Their answers do not matter.
     pub(super) fn announce_step_down(
         &mut self,
         out: &mut Vec<Effect<M::Effect>>,

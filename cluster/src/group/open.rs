@@ -165,8 +165,8 @@ impl<M: Machine> GroupCore<M> {
     /// Restarts raft-rs on a log that ends at `last_index`. As in a restart of the node, all of
     /// Raft's state that was not handed to the writer is forgotten.
     ///
-    /// The machine stays, and must equal the stored snapshot. The log must not be read until the
-    /// writer has caught up.
+    /// The state machine is kept, and must equal the stored snapshot. The log must not be read
+    /// until the log writer has performed all submitted writes.
     pub(super) fn restart_raft(&mut self, last_index: u64) -> Result<(), Error> {
         let view = self.raw_node.store();
         assert_eq!(
@@ -208,7 +208,8 @@ fn first_state(node: NodeId, members: &[NodeId], options: &Options) -> ReplicaSt
 }
 
 /// Returns the state of a new replica on a node where an earlier replica has left a `tombstone`.
-/// The new replica inherits the term, the vote and the promises of the earlier one.
+/// The new replica inherits the earlier one's term and vote, and the position up to which it had
+/// acknowledged entries.
 fn state_after_tombstone(
     tombstone: ReplicaState,
     node: NodeId,
@@ -243,8 +244,8 @@ fn state_after_tombstone(
     }
 }
 
-/// Returns the writes that drop the snapshots that an earlier incarnation staged but never
-/// installed.
+/// Returns the writes that delete the snapshots that an earlier run of this node has received but
+/// never installed.
 ///
 /// Those of this `incarnation` must stay: a replica can be opened, or opened again after a panic,
 /// while a snapshot for it arrives.
@@ -264,7 +265,8 @@ fn drop_abandoned_snapshots(
     Ok(writes)
 }
 
-/// The seed for a replica's election pauses, which differs between nodes and between groups.
+/// The seed for the random delays before a replica's campaigns, which differs between nodes and
+/// between groups.
 fn random_seed(node: NodeId, group: GroupId) -> u64 {
     /// 2^64 divided by the golden ratio. Multiplying by it spreads small ids over all bits.
     const MIXER: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -7,9 +7,9 @@
 //!                                └────────── twice as many entries behind it ◀─────┘
 //! ```
 //!
-//! So read-ahead grows for each sequential reader, and costs a scattered one little, and nobody has
-//! to register. The latest result stays whatever its size, so every read lets the one who has asked
-//! for it go on.
+//! A *wanted* read is one that is queued and has not started. Read-ahead grows for each sequential
+//! reader, costs little for a reader that jumps around, and needs no registration of readers. The
+//! latest result stays cached whatever its size, so whoever has asked for a read can always go on.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use crate::GroupId;
 use crate::log::reader::Read;
 use crate::log::{Error, LogEntry};
 
-/// A first read takes the wanted entry and the next one, whose use shows that the reader is
-/// sequential.
+/// How many entries a first read takes: the requested one and the next. If the next one is used,
+/// the reader is sequential.
 const FIRST_ENTRIES: usize = 2;
 
 /// One read is limited to the size of the cache divided by this number. A sequential reader needs
@@ -31,19 +31,21 @@ const READS_PER_CACHE: usize = 8;
 /// for each read, followers would catch up more slowly than the log grows.
 const APPEND_BYTES_MIN: usize = 32 << 10;
 
-/// The number of entries of a read for an append: only their size limits it.
+/// The limit on the number of entries in a read for an append to a follower. There is none: only
+/// their size limits the read.
 const APPEND_ENTRIES: usize = usize::MAX;
 
 /// The limit for the number of cached reads, and for the number of wanted ones. Both lists are
 /// searched linearly.
 const READS_MAX: usize = 256;
 
-/// One replica's reads: those that are wanted, the one that is running, and the cached results.
+/// One replica's background reads of log entries: the queued ones, the running one, and the cached
+/// results.
 #[derive(Default)]
 pub(super) struct ReadAhead {
     /// The reads that have not started, by the index of their first entry.
     wanted: BTreeMap<u64, WantedRead>,
-    /// The sequence number of the read that was wanted last.
+    /// The sequence number of the read that was queued last.
     last_sequence: u64,
     running: Option<Read>,
     /// The results of finished reads, oldest first.
@@ -54,7 +56,7 @@ pub(super) struct ReadAhead {
     failure: Option<ReadFailure>,
 }
 
-/// A read that waits for its turn.
+/// A queued read of log entries that has not started yet.
 #[derive(Clone, Copy)]
 struct WantedRead {
     /// Reads start in the order of this number.
@@ -286,7 +288,7 @@ impl ReadAhead {
         self.bytes
     }
 
-    /// Whether a read is wanted or running.
+    /// Whether a read of log entries is queued or running.
     pub(super) fn is_reading(&self) -> bool {
         self.running.is_some() || !self.wanted.is_empty()
     }

@@ -4,6 +4,10 @@
 //! Writes are asynchronous. A `Ready` with something to write is *in flight* until the writer
 //! reports its number. The messages that promise its content, such as votes and acknowledgements,
 //! are held back until then.
+//!
+//! A `Ready` is the batch of pending work that raft-rs hands out. In this file, `out` collects the
+//! effects for the shell to carry out, and `writes` collects the changes that are stored
+//! atomically.
 
 use std::ops::Range;
 
@@ -21,7 +25,7 @@ use crate::machine::{Machine, Meta};
 /// About how many bytes the store needs for an entry besides its data.
 const ENTRY_OVERHEAD: u64 = 32;
 
-/// A `Ready` whose writes are not persisted yet.
+/// A batch of work from raft-rs (a `Ready`) whose writes are not persisted yet.
 pub(super) struct WriteInFlight {
     /// The number of the `Ready`, which the writer reports back.
     pub(super) number: u64,
@@ -37,8 +41,9 @@ pub(super) struct WaitingMessages {
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Moves all pending effects into `out`. The entries that the machine's effects refer to stay
-    /// readable until the next poll.
+    /// Does the work that the handled events have caused, and appends the resulting effects to
+    /// `out`. The log entries that the state machine's effects refer to stay readable until the
+    /// next poll.
     ///
     /// # Errors
     /// Fails if the store has an error that this replica cannot repair, if the log has lost
@@ -67,13 +72,16 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// Handles all `Ready`s of raft-rs, and does the upkeep of the log around them.
+    /// Handles all `Ready`s of raft-rs, which is the main step. Before and after that, sends queued
+    /// messages, and does due work on the log: removing entries, taking a snapshot, trimming the
+    /// caches.
     fn poll_raft(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
         assert!(
             !(self.is_raft_leader() && self.may_have_lost_log()),
             "a replica that may have lost its log does not lead"
         );
         self.raw_node.store().check_reads()?;
+        // Queued work that does not depend on a `Ready`.
         self.send_confirmations(out)?;
         self.poll_reclaim(out);
         self.remove_spare_entries(out);
@@ -89,10 +97,13 @@ impl<M: Machine> GroupCore<M> {
         self.announce_step_down(out)?;
         self.store_commit_without_majority(out);
         self.store_wanted_snapshot(out);
+        // Tell the node how much disk space this replica could free, and drop the payloads that
+        // were only held for this poll.
         self.claim_spare_entries();
         self.raw_node.mut_store().release_payloads();
 
-        // The owner reads the entries that the machine's effects refer to, and then polls again.
+        // The caller reads the entries that the machine's effects refer to, and then polls again.
+        // So the cache is only emptied in a poll without such effects.
         let has_machine_effects = out
             .iter()
             .any(|effect| matches!(effect, Effect::Machine(_)));
@@ -102,6 +113,8 @@ impl<M: Machine> GroupCore<M> {
                 .evict_if_caches_are_full(self.applied);
         }
 
+        // Start a repair if an earlier one has postponed missing entries until now, or if a read
+        // has failed.
         self.check_deferred_entries(self.applied)?;
         self.raw_node.store().check_reads()?;
         Ok(())
@@ -214,8 +227,8 @@ impl<M: Machine> GroupCore<M> {
             self.appends_in_term += 1;
         }
 
-        // The state has the terms, and also the commit index, with which a membership change must
-        // be stored: see the invariants in `members.rs`.
+        // The replica state lists where each term starts. It also has the commit index, which must
+        // be stored with a membership change: see the invariants in `members.rs`.
         let changes_members = !entries.iter().all(entry::is_normal);
         if begins_term || salvage::must_repeat_terms(self.appends_in_term) || changes_members {
             writes.push(self.state_write());
@@ -247,8 +260,9 @@ impl<M: Machine> GroupCore<M> {
             "writes are submitted in the order of their numbers"
         );
 
-        // The writer's thread can send plain acknowledgements itself. They must not overtake
-        // waiting messages, and those of a replica with log loss are limited when they are sent.
+        // The log writer's thread can send plain acknowledgements itself. That is not allowed if
+        // they would overtake waiting messages, or if this replica may have lost its log: `send`
+        // must then restrict what they acknowledge.
         let is_acknowledgement =
             |message: &Message| message.get_msg_type() == MessageType::MsgAppendResponse;
         let can_writer_respond = self.messages_after_write.is_empty()
@@ -294,8 +308,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Whether `message` answers a heartbeat, and such an answer of the same term is held back
-    /// already.
+    /// Whether `message` is a heartbeat response, and another one of the same term already waits
+    /// for a write to be persisted.
     fn repeats_waiting_heartbeat_response(&self, message: &Message) -> bool {
         if message.get_msg_type() != MessageType::MsgHeartbeatResponse {
             return false;
@@ -349,17 +363,19 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// Emits the effect that sends the stored snapshot, which `announcement` announces.
+    /// Emits the effect that sends the stored snapshot to a follower. `announcement` is the
+    /// `MsgSnapshot` that raft-rs has produced for it.
     fn send_snapshot(
         &mut self,
         mut announcement: Message,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
-        // The receiver makes room for this much.
+        // Announce the snapshot's estimated size, so that the receiver can make room for it.
         announcement.reject_hint = self.snapshot_cost();
         let message = self.encode_message(&announcement)?;
 
-        // The snapshot replaces the receiver's entries, which may be the last copies.
+        // The snapshot replaces the receiver's entries, which may be the last copies of entries
+        // that are missing here. So a repair that was postponed must run first.
         self.check_deferred_entries(u64::MAX)?;
 
         let to = announcement.to;
@@ -389,8 +405,8 @@ impl<M: Machine> GroupCore<M> {
         codec::encode(message, recovery_epoch, |entry_id| view.payload(entry_id))
     }
 
-    /// On a leader: the lowest index after which a member needs the log. Members that need a
-    /// snapshot do not count.
+    /// On a leader: the log index after which the slowest member still needs entries. Members that
+    /// need a snapshot anyway do not count.
     fn log_needed_by_any_member(&self) -> u64 {
         let members = self.raw_node.raft.prs().iter();
         let indexes =
@@ -399,7 +415,7 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// On a leader: the index up to which all members have the log. It is 0 while a member that has
-    /// lost its log awaits its readmission.
+    /// lost its log has not caught up and regained its vote.
     fn index_held_by_all_members(&self) -> u64 {
         let index_held_by = |(member, progress): (&NodeId, &raft::Progress)| {
             if self.is_readmitting(*member) {
@@ -536,7 +552,8 @@ impl<M: Machine> GroupCore<M> {
     }
 }
 
-/// Gives `machine` the `content` of an entry, as a whole or with its holes.
+/// Applies the `content` of an entry to `machine`. If parts of the payload are lost, tells the
+/// machine which byte ranges (holes) those are.
 pub(super) fn apply_content<M: Machine>(
     machine: &mut M,
     entry_id: EntryId,

@@ -22,6 +22,11 @@
 //! Until then the replica waits. An entry that fails with an error of the device is never given up.
 //! The approach is that of "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al.,
 //! FAST 2018).
+//!
+//! An entry is *unverified* if the repair has yet to read it, and *live* if it is applied but the
+//! state machine still needs its payload. A *step* of a repair reads or fixes a batch of entries,
+//! and ends with one synced write. A *shared body* is a large message body that the store keeps
+//! once for all groups.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -50,7 +55,8 @@ mod remedy;
 mod shared_bodies;
 mod snapshot;
 
-/// The number of a repair's writes. It cannot collide with `Ready` numbers, which count from 1.
+/// The number by which the log writer reports a repair's writes as persisted. It cannot collide
+/// with `Ready` numbers, which count from 1.
 const REPAIR_WRITE_NUMBER: u64 = u64::MAX - 1;
 
 /// The payload of the internal entry that takes the place of one that was lost before it was
@@ -66,33 +72,39 @@ const STEP_BYTES: usize = 4 << 20;
 /// Each read counts as this many bytes towards [`STEP_BYTES`], on top of the size of its entry.
 const READ_OVERHEAD_BYTES: usize = 4 << 10;
 
-/// After this many ticks without progress, the replica reads again and asks again.
+/// After this many ticks without progress, a repair reads the failed entries again, and repeats its
+/// request to the peers.
 const RETRY_TICKS: u64 = 10;
 
-/// For this many ticks without progress, a replica leaves it to another to ask for a shared body
-/// that both lack.
+/// If another group's repair on this node has requested a shared message body that this repair
+/// lacks too, this repair waits for that request. After this many ticks without progress, it
+/// requests the entry itself.
 const SHARED_BODY_WAIT_TICKS: u64 = 3 * RETRY_TICKS;
 
 /// While a repair makes no progress, the replica logs what it waits for at this interval.
 const COMPLAINT_TICKS: u64 = 300;
 
-/// A repair in progress.
+/// The state of a replica's running repair of its damaged log or snapshot.
 #[derive(Debug, Default)]
 pub(super) struct Repair {
     /// The stored snapshot is damaged, so the machine is empty.
     lacks_machine: bool,
-    /// Every live entry is needed now, even if the entries that are not applied yet may free it.
+    /// Whether every missing entry that the state machine needs must be restored now. Otherwise the
+    /// repair may postpone one, because the entries that are not applied yet may make it unneeded.
     needs_all_live_entries: bool,
     /// The write of the last step is not persisted yet. The log must not be read until it is.
     is_writing: bool,
     /// The entries that the last step could not read, by their indexes.
     faults: BTreeMap<u64, Fault>,
+    /// The peer's snapshot that the repair is fetching, if any.
     download: Option<Download>,
     /// The nodes that can have a replica. `None` until [`GroupCore::set_holders`] names them.
     holders: Option<Vec<NodeId>>,
     ticks_without_progress: u64,
     /// The peers have been asked for what the repair needs now.
     has_asked: bool,
+    /// The shared message bodies that this repair has requested on behalf of all repairs of the
+    /// node.
     reservation: BodyReservation,
 }
 
@@ -103,7 +115,7 @@ enum Fault {
     Corrupt,
     /// The store does not have the entry.
     Missing,
-    /// The device has reported an error, which may pass.
+    /// The disk has reported an IO error, which may be temporary.
     Device,
 }
 
@@ -137,7 +149,8 @@ impl Repair {
         }
     }
 
-    /// Prepares for the next step, which begins once the write of the last one is persisted.
+    /// Resets the state of the finished repair step. The next step begins once this step's write is
+    /// persisted.
     fn finish_step(&mut self) {
         self.faults.clear();
         self.is_writing = true;
@@ -168,8 +181,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// The indexes of the live entries of which no whole copy is left, ascending. A leader must
-    /// make the machine forget what is lost.
+    /// The indexes, ascending, of the entries that the state machine still needs but of which no
+    /// replica has a whole copy. A leader must make the machine forget what is lost.
     pub fn lost_entries(&self) -> impl Iterator<Item = u64> {
         let lost_indexes = self.state().lost.iter().copied();
         lost_indexes.filter(|index| self.machine.is_live(*index))
@@ -215,7 +228,7 @@ impl<M: Machine> GroupCore<M> {
         self.restart_raft(last_index)?;
         self.forget_answers();
 
-        // The replica has missed an entry that it needed, so this repair defers none.
+        // An entry that was needed has turned out to be missing, so this repair postpones none.
         let needs_all_live_entries = matches!(error, log::Error::Missing { .. });
         if needs_all_live_entries {
             self.state_mut().verifies_again_at = 0;
@@ -229,11 +242,11 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// Checks that no deferred entries are due to be verified once the log is applied up to
-    /// `applied`.
+    /// Fails with a missing-entry error if an earlier repair has postponed entries that are due to
+    /// be verified once the log is applied up to `applied`.
     ///
-    /// A repair defers a missing entry if the unapplied part of the log may free it. When that part
-    /// is applied, this function reports a missing entry, which starts a repair that defers none.
+    /// A repair postpones a missing entry if applying the rest of the log may make it unneeded.
+    /// When that rest is applied, the error from this function starts a repair that postpones none.
     pub(super) fn check_deferred_entries(&self, applied: u64) -> Result<(), log::Error> {
         let state = self.state();
         let due_index = state
@@ -248,7 +261,8 @@ impl<M: Machine> GroupCore<M> {
         })
     }
 
-    /// Widens the unverified range so that it covers `indexes`, as far as the log reaches.
+    /// Widens the range of entries that the repair must read and check so that it covers `indexes`,
+    /// as far as the log reaches.
     fn mark_unverified(&mut self, indexes: Range<u64>) {
         let end = indexes.end.min(self.raw_node.store().stored_last() + 1);
         if indexes.start >= end {
@@ -264,7 +278,7 @@ impl<M: Machine> GroupCore<M> {
         state.unverified_end = state.unverified_end.max(end);
     }
 
-    /// Emits the `writes` of one step and the replica state, as one synced write.
+    /// Emits the `writes` of one repair step and the replica state, as one synced write.
     fn submit_repair_writes(&self, mut writes: Vec<Write>, out: &mut Vec<Effect<M::Effect>>) {
         writes.push(self.state_write());
         out.push(Effect::Write {
@@ -302,7 +316,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Answers the peers, and takes the next step of this replica's own repair.
+    /// Begins a repair if a read has failed, answers the peers' repair requests, and takes the next
+    /// step of this replica's own repair. When all is verified, the replica rejoins Raft.
     pub(super) fn poll_repair(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
         if let Some(error) = self.damage.take() {
             self.begin_repair(&error, out)?;
@@ -359,7 +374,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Asks the peers for the entries that cannot be read, and for the next chunk of a download.
+    /// Asks the peers for the entries that cannot be read, and for the next chunk of a snapshot
+    /// that is being fetched.
     fn ask_for_repair(&self, repair: &mut Repair, out: &mut Vec<Effect<M::Effect>>) {
         repair.has_asked = true;
         // The last reservation has lasted until now, when the bodies that it brought are written.
@@ -491,7 +507,8 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// Removes whatever is still stored in `ranges`, which compaction has removed before. A store
-    /// that has forgotten writes may have forgotten that removal, and no later one would cover it.
+    /// that has lost synced writes may have lost that removal, and no later one would cover these
+    /// ranges.
     fn repeat_removal(&self, mut ranges: Vec<Range<u64>>, out: &mut Vec<Effect<M::Effect>>) {
         let store = self.raw_node.store().store();
         let generation = self.state().generation;
@@ -508,8 +525,9 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Repairs the entries that cannot be read in their order, as far as the peers' answers allow.
-    /// If none is known, verifies the next entries first.
+    /// Repairs the unreadable entries in the order of their indexes, as far as the peers' answers
+    /// allow. If no unreadable entry is known, first reads the next unverified entries to find
+    /// some.
     fn repair_entries(
         &mut self,
         repair: &mut Repair,
@@ -567,8 +585,8 @@ impl<M: Machine> GroupCore<M> {
         Ok(result)
     }
 
-    /// Stores `entry` in the place of the damaged entry at `index`. If it is only a part of the
-    /// original, or the mark of a lost entry, records that loss.
+    /// Stores `entry` in the place of the damaged entry at `index`. If it has only a part of the
+    /// original payload, or is the placeholder for a lost entry, also records that loss.
     fn store_repaired_entry(&mut self, index: u64, entry: LogEntry, writes: &mut Vec<Write>) {
         assert_eq!(
             (entry.index, entry.term),

@@ -1,5 +1,9 @@
-//! Copies what can be read out of a store that is being replaced. Each replica then
-//! repairs its gaps.
+//! Salvage: copies what can be read out of a damaged or outdated store into a new one. Each replica
+//! then repairs its gaps from its peers.
+//!
+//! A store has *forgotten* writes if it lacks some that it had synced. The *remains* of a damaged
+//! entry are its intact parts. A *shared body* is a large message body that the store keeps once
+//! for all groups.
 //!
 //! A store that has forgotten writes can have later ones. A repair asks for a missing entry by its
 //! index and term, so the copy keeps only a log whose terms it knows: see `Fit`. So that one lost
@@ -22,17 +26,19 @@ const BATCH_BYTES: usize = 4 << 20;
 /// a row.
 const UNREADABLE_MAX: u64 = 1_024;
 
-/// The number of appends in a row that repeat the start of a term. With their states they fill
-/// several pages of the write-ahead log.
+/// After a term starts, this many appends in a row also store the replica state, which records
+/// where the term starts. Together they fill several pages of the write-ahead log, so one lost page
+/// does not lose that record.
 const TERM_REPEATS: u64 = 64;
 
 /// Whether a replica must store its state, which lists the starts of the terms, together with the
 /// append that has the number `appends_in_term` in its term.
 ///
-/// If a gap takes the start of a term, and fewer than [`TERM_REPEATS`] appends after it, the next
-/// append has the terms. After a longer gap they come within as many appends again. A group's only
-/// replica needs this too: a copy finds a replica by its state, and the gap may have taken the
-/// first one.
+/// A damaged store may lose a run of writes that includes the start of a term. If fewer than
+/// [`TERM_REPEATS`] appends after that start are lost, the next append has the terms. After a
+/// longer gap they come within as many appends again. A group's only replica needs this too:
+/// salvaging finds a replica by its state, and the gap may have taken the first write of that
+/// state.
 pub(super) fn must_repeat_terms(appends_in_term: u64) -> bool {
     appends_in_term <= TERM_REPEATS || appends_in_term.is_power_of_two()
 }
@@ -81,18 +87,20 @@ pub(super) fn stored_voters(
 pub struct Copied {
     /// Every record could be read.
     pub is_complete: bool,
-    /// No replica is missing. Otherwise the node cannot tell a new group from one in which it has
-    /// voted.
+    /// Whether every replica of the old store was copied. If not, the node cannot tell a new group
+    /// from one in which it has voted.
     pub has_all_replicas: bool,
-    /// A log ends before entries that could be read, because their terms are unknown.
+    /// Whether some copied log ends before entries that could be read, because their terms are
+    /// unknown.
     pub has_cut_log: bool,
 }
 
 /// A filter that decides whether [`copy`] copies an entry of a group.
 pub type Keeps<'a> = &'a dyn Fn(GroupId, &Stripped) -> bool;
 
-/// Copies all replicas from the store `from` into the empty store `to`, and syncs it. A replica
-/// fetches the entries that `keeps` refuses as it fetches damaged ones.
+/// Copies all replicas from the store `from` into the empty store `to`, and syncs it. The entries
+/// that the filter `keeps` rejects are left out, and their replica later fetches them from its
+/// peers, as it does damaged ones.
 ///
 /// `has_forgotten` says that `from` may lack writes that it had synced. Its replicas then have no
 /// vote until they have caught up: see `group/log_loss.rs`. The same holds for a replica whose
@@ -139,17 +147,18 @@ pub fn copy(
     })
 }
 
-/// How an entry from a store that has forgotten writes fits the terms in its replica's state.
+/// Whether an entry from a store that has lost synced writes belongs to the log, judged by the
+/// terms that its replica's state records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fit {
     /// The entry belongs to the log.
     Fits,
-    /// A forgotten write has replaced or removed the entry.
+    /// A write that the store has lost had replaced or removed the entry.
     Replaced,
-    /// The write that began the entry's term is forgotten. So it is unknown which term the missing
-    /// entries before this one have, and which of the stored ones were replaced. With a wrong term,
-    /// a repair would give up an entry that its peers have. The log ends here, as an old copy
-    /// would.
+    /// The store has lost the write that began the entry's term. So it is unknown which term the
+    /// missing entries before this one have, and which of the stored ones were replaced. With a
+    /// wrong term, a repair would give up an entry that its peers have. The copied log ends here,
+    /// as that of an old backup would.
     UnknownTerm,
 }
 
@@ -191,11 +200,13 @@ struct LogScan {
     next_index: u64,
     /// The highest index that the old log is known to reach.
     last_index: u64,
-    /// The highest index that the log reaches even without the entries that do not [fit](Fit).
+    /// The index at which the log ends if the entries that do not [fit](Fit) the recorded terms are
+    /// left out.
     last_fitting_index: u64,
     /// Whether the old log is known to end at `last_index`.
     knows_end: bool,
-    /// Whether some entry was left out because it does not [fit](Fit).
+    /// Whether some entry was left out because it does not [fit](Fit) the terms in the replica's
+    /// state.
     has_misfits: bool,
     /// Whether this is the only replica of its group, as far as the log has been read.
     is_only_replica: bool,
@@ -203,7 +214,7 @@ struct LogScan {
     batch_bytes: usize,
 }
 
-/// The result of reading on in a log.
+/// The result of reading the next entries of a log in the old store.
 enum Batch {
     /// The next stored entries. Empty if the next index has no entry, but later ones may have.
     Entries(Vec<Stripped>),
@@ -350,8 +361,8 @@ impl StoreCopier<'_> {
         })
     }
 
-    /// Copies a log's entries, and the remains of the damaged ones, until the log ends or an entry
-    /// has an unknown term.
+    /// Copies a log's entries, and the intact parts of the damaged ones, until the log ends or an
+    /// entry has an unknown term.
     fn copy_log(&mut self, scan: &mut LogScan) -> Result<(), Error> {
         while scan.has_more() {
             let mut writes = Vec::new();
@@ -511,8 +522,9 @@ impl StoreCopier<'_> {
         self.to.write(&std::mem::take(writes), false)
     }
 
-    /// Adds the write for the shared body that `reference` locates in the `remains` of an entry,
-    /// unless all of that body is damaged.
+    /// Adds the write that copies one shared message body, unless all of it is damaged. `remains`
+    /// is what could be read of an entry that has the body, and `reference` says where in that
+    /// entry it is.
     fn copy_body(
         &mut self,
         group: GroupId,

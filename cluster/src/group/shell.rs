@@ -1,7 +1,11 @@
 //! The IO shell of a group: performs a [`GroupCore`]'s effects on the writer and the transport.
 //!
-//! One actor owns it, feeds it events, and handles the remaining effects: those of the machine, and
-//! role changes.
+//! One actor owns the shell, feeds it events, and handles the remaining effects: those of the state
+//! machine, and role changes.
+//!
+//! The *core* is the replica without IO. A *dormant* replica is an idle one that has been reduced
+//! to a small record, without an actor. A replica is *settled*, and so may become dormant, when its
+//! whole log is applied and nothing is in flight.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -39,11 +43,11 @@ pub struct Io {
     pub versions: Versions,
     /// How far the cluster's time is ahead of this node's clock.
     pub clock_offset: super::SharedClockOffset,
-    /// Where logs are read.
+    /// The node's log store, for reads that block until the disk answers.
     pub store: Arc<dyn LogStore>,
-    /// Where logs are read without waiting for the disk.
+    /// The queue of the reader threads, which read log entries without blocking the caller.
     pub reader: Arc<dyn SubmitRead>,
-    /// Where logs are written.
+    /// The queue of the node's log writer, which performs the writes of all groups.
     pub writer: Arc<dyn Submit>,
     /// The peer links to other nodes.
     pub transport: Arc<dyn Transport>,
@@ -55,8 +59,9 @@ impl Io {
     /// Opens a replica and applies its log, without writing or sending anything. Waits for the
     /// disk. `members` are the initial voters, in case the replica is new.
     ///
-    /// Returns the replica as a dormant one if it is settled and passes `is_idle`, which may set
-    /// its clock. Otherwise, and after any error, returns `None`.
+    /// If the replica has nothing left to do (it is *settled*) and passes `is_idle`, returns it as
+    /// a dormant record, with its state machine. `is_idle` may adjust the group's clock. Otherwise,
+    /// and after any error, returns `None`.
     pub fn load<M: Machine>(
         &self,
         group: GroupId,
@@ -80,7 +85,7 @@ impl Io {
         dormant.read(&*self.store, group, index)
     }
 
-    /// Hands `request` to the writer.
+    /// Hands `request` to the node's log writer.
     pub(super) fn submit(&self, request: Request) {
         // This fails only if the writer has stopped. It has then reported why, and the node is
         // shutting down.
@@ -167,7 +172,8 @@ fn raft_envelope(group: GroupId, message: Bytes) -> Envelope {
     }
 }
 
-/// An effect that the actor has to handle.
+/// An effect of the replica that the shell does not carry out itself, and passes on to the actor
+/// that drives the replica.
 #[derive(Debug)]
 pub enum Output<E> {
     /// An effect of an applied entry.
@@ -192,9 +198,10 @@ pub struct GroupShell<M: Machine> {
     group: GroupId,
     core: GroupCore<M>,
     io: Io,
-    /// Gets the writer's notifications for the writes that no acknowledgement waits for.
+    /// The log writer notifies this listener of each persisted write for which no acknowledgement
+    /// has to be sent to a leader.
     listener: Arc<dyn Persisted>,
-    /// The core's effects that the next poll performs.
+    /// The effects that the replica has emitted, and that the next `GroupShell::poll` carries out.
     effects: Vec<Effect<M::Effect>>,
     /// The proposal whose commit latency is being measured. One is measured at a time.
     timed_proposal: Option<TimedProposal>,
@@ -260,7 +267,8 @@ impl<M: Machine> GroupShell<M> {
         Ok(Self::new(io, group, core, effects))
     }
 
-    /// Wraps a `core` that was just opened. The first poll performs the `effects` of the opening.
+    /// Wraps a replica (`core`) that was just opened or woken. `effects` are those that it has
+    /// emitted meanwhile; the first poll carries them out.
     fn new(io: Io, group: GroupId, core: GroupCore<M>, effects: Vec<Effect<M::Effect>>) -> Self {
         let events = io.events.clone();
         Self {
@@ -274,8 +282,9 @@ impl<M: Machine> GroupShell<M> {
         }
     }
 
-    /// Writes the commit index, so that the replica is settled after a restart too. If a power cut
-    /// undoes that, the replica learns the index from a leader.
+    /// Writes the commit index without a sync, so that after a restart the replica can apply its
+    /// whole log without a leader. If a power cut undoes the write, the replica learns the index
+    /// from a leader.
     pub fn store_commit(&mut self) {
         if let Some(write) = self.core.take_commit_write() {
             self.io.submit_unsynced(write);
@@ -305,8 +314,8 @@ impl<M: Machine> GroupShell<M> {
         }
     }
 
-    /// Tells the core which members are unreachable, including those that never connected to this
-    /// process. [`GroupShell::poll`] must follow.
+    /// Tells the replica which members of its group are unreachable, including those that never
+    /// connected to this process. [`GroupShell::poll`] must follow.
     pub fn detect_unreachable_members(&mut self) {
         let peers = self.io.transport.peers();
         let members = [self.core.members(), self.core.learners()].concat();
@@ -317,8 +326,9 @@ impl<M: Machine> GroupShell<M> {
         }
     }
 
-    /// On a leader: takes the next step towards the members in `goal`. Only adds nodes that are
-    /// reachable and among `ready`. [`GroupShell::poll`] must follow.
+    /// On a leader: takes the next step towards the members in `goal`. A node is only added if it
+    /// is reachable and listed in `ready`, the nodes whose replicas may join. [`GroupShell::poll`]
+    /// must follow.
     pub fn reconfigure(&mut self, goal: &TargetMembers<'_>, ready: &[NodeId]) -> Reconfiguration {
         let peers = self.io.transport.peers();
         let may_join = |node: NodeId| ready.contains(&node) && is_peer_up(&peers, node);
@@ -366,8 +376,8 @@ impl<M: Machine> GroupShell<M> {
             .submit_unsynced(Write::DropGroup { group: self.group });
     }
 
-    /// Replaces this removed replica with a tombstone, and notifies `listener` when that is
-    /// persisted. The shell must not be used afterwards.
+    /// Replaces the data of this replica, which was removed from its group, with a tombstone.
+    /// Notifies `listener` when that is persisted. The shell must not be used afterwards.
     pub fn retire(&mut self, listener: Arc<dyn Persisted>) {
         self.core.options.disk_space.forget(self.group);
         let done = Done {
@@ -382,8 +392,8 @@ impl<M: Machine> GroupShell<M> {
         });
     }
 
-    /// Empties the replica, to make room for a snapshot. The shell must not be used afterwards: the
-    /// owner opens the replica again once its writes are done.
+    /// Deletes the replica's log, to make room on the disk for an incoming snapshot. The shell must
+    /// not be used afterwards: the caller opens the replica again once its writes are done.
     ///
     /// # Panics
     /// Unless [`GroupCore::must_discard_log`] is true.
@@ -397,15 +407,16 @@ impl<M: Machine> GroupShell<M> {
         });
     }
 
-    /// Starts the next read, if one is due. This or [`GroupShell::poll`] must follow
-    /// [`GroupCore::fetch`].
+    /// Submits the next read of log entries to the reader threads, if one is due. This or
+    /// [`GroupShell::poll`] must follow [`GroupCore::fetch`].
     pub fn start_read(&mut self) {
         if let Some(read) = self.core.next_read() {
             self.io.reader.submit_read(read);
         }
     }
 
-    /// Performs the pending writes and sends, and moves all other effects into `out`.
+    /// Collects the replica's pending effects, and carries out its writes, sends and reads. The
+    /// effects that the actor must handle go into `out`.
     ///
     /// # Errors
     /// Returns the replica's fatal error, if [`GroupCore::poll`] reports one. No effect is
@@ -415,7 +426,8 @@ impl<M: Machine> GroupShell<M> {
         let is_survey_due =
             self.core.oversized_snapshot.is_some() && self.core.peer_queries.is_survey_due();
         if was_repairing || is_survey_due {
-            // The members that an old log names may have been replaced, so all nodes are asked.
+            // The replica is about to ask its peers about their logs. The members that an old log
+            // names may have been replaced, so it is told to ask all nodes.
             let peers = self.io.transport.peers();
             self.core
                 .set_other_nodes(peers.into_iter().map(|(node, _)| node).collect());
@@ -440,7 +452,8 @@ impl<M: Machine> GroupShell<M> {
         Ok(())
     }
 
-    /// Records the latency of the timed proposal, if that is applied by now.
+    /// Records the commit latency of the proposal that is being measured, if its entry is applied
+    /// by now.
     fn measure_commit_latency(&mut self) {
         if let Some(proposal) = self.timed_proposal
             && self.core.applied >= proposal.index
@@ -451,7 +464,8 @@ impl<M: Machine> GroupShell<M> {
         }
     }
 
-    /// Performs the core's effects in their order, and moves those for the actor into `out`.
+    /// Carries out the replica's writes and sends in their order, and moves the effects that the
+    /// actor must handle into `out`.
     fn perform_effects(&mut self, out: &mut Vec<Output<M::Effect>>) {
         let group = self.group;
         let mut effects = std::mem::take(&mut self.effects);
@@ -508,8 +522,8 @@ impl<M: Machine> GroupShell<M> {
         self.effects = effects;
     }
 
-    /// The listener that the writer notifies of a persisted write. It first sends the `acks` that
-    /// wait for that write.
+    /// Returns the listener that the log writer notifies when a write is persisted. That listener
+    /// first sends `acks`, the Raft acknowledgements that wait for the write.
     fn write_listener(&self, acks: Vec<(NodeId, Envelope)>) -> Arc<dyn Persisted> {
         if acks.is_empty() {
             return self.listener.clone();
@@ -521,8 +535,9 @@ impl<M: Machine> GroupShell<M> {
         })
     }
 
-    /// Starts the transfer of the stored snapshot that `state` describes, with the `live` entries,
-    /// to the node `to`. The group learns the result as [`Event::SnapshotSent`].
+    /// Starts sending the stored snapshot that `state` describes to the node `to`. `live` has the
+    /// indexes of the older entries that the state machine still needs, which are sent too. The
+    /// group learns the result as [`Event::SnapshotSent`].
     fn send_snapshot(
         &self,
         to: NodeId,

@@ -1,8 +1,9 @@
-//! What a group does about members whose disks are [sick](crate::disk_health).
+//! What a group does about members whose disks are [sick](crate::disk_health): hung, or far slower
+//! than those of most nodes.
 //!
 //! A leader applies an entry, and so confirms it, only after its own disk has synced it. A
-//! follower's disk matters only if no majority is quicker. So a sick replica gives way, provided
-//! that the others can elect a healthy leader without it:
+//! follower's disk matters only if no majority is quicker. So a replica with a sick disk gives up
+//! its leadership, provided that the others can elect a healthy leader without it:
 //!
 //! 1. The replica's owner transfers the leadership, as it does for maintenance. That needs no write
 //!    of the leader.
@@ -20,24 +21,27 @@ use super::{ELECTION_TICKS, GroupCore, is_majority};
 use crate::NodeId;
 use crate::machine::Machine;
 
-/// How long a sick leader has for handing over: the time after which a leader transfer is given up.
+/// How many ticks a leader with a hung or slow disk has to transfer its leadership, before it
+/// simply steps down. That is the timeout of a leader transfer.
 const HANDOVER_TICKS: u32 = ELECTION_TICKS as u32;
 
-/// How many ticks later a sick replica campaigns. The other voters have had several attempts by
-/// then.
+/// How many ticks later than usual a replica with a hung or slow disk campaigns. The other voters
+/// have had several attempts by then.
 pub(super) const CAMPAIGN_DELAY_TICKS: u64 = 2 * ELECTION_TICKS as u64;
 
-/// What a replica knows about sick disks.
+/// What a replica knows about nodes whose disks are sick: hung or very slow.
 #[derive(Debug, Default)]
 pub(super) struct Sickness {
     /// The cluster's nodes with a sick disk, whether or not they are members of this group.
     nodes: Vec<NodeId>,
-    /// For how many ticks this replica has led although it should have given way.
+    /// For how many ticks this replica has stayed leader although its sick disk requires it to hand
+    /// over.
     overdue_ticks: u32,
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Whether the disk of `node` is known to be sick.
+    /// Whether the disk of `node` is known to be sick: hung, or far slower than those of most
+    /// nodes.
     pub fn is_sick(&self, node: NodeId) -> bool {
         self.sickness.nodes.contains(&node)
     }
@@ -75,7 +79,8 @@ impl<M: Machine> GroupCore<M> {
         self.watch_sick_leader();
     }
 
-    /// Whether this replica should leave elections to the other voters.
+    /// Whether this replica should let the other voters campaign first, because its disk is hung or
+    /// slow and they can elect a leader without it.
     pub(super) fn campaigns_last(&self) -> bool {
         self.is_sick(self.node) && self.can_elect_without(self.node, |_| true)
     }
@@ -89,8 +94,8 @@ impl<M: Machine> GroupCore<M> {
         is_majority(voters.len(), self.members.len()) && has_healthy_voter
     }
 
-    /// Makes a leader step down that should have given way for [`HANDOVER_TICKS`]. Called at each
-    /// tick of a leader.
+    /// Makes this leader step down if its disk is hung or slow, and it has failed to transfer its
+    /// leadership for [`HANDOVER_TICKS`]. Called at each tick of a leader.
     pub(super) fn step_down_if_overdue(&mut self) {
         if !self.must_give_way() {
             self.sickness.overdue_ticks = 0;
@@ -113,8 +118,9 @@ impl<M: Machine> GroupCore<M> {
         self.must_announce_step_down = true;
     }
 
-    /// Starts the timeout after which a follower forgets a sick leader that is silent, unless one
-    /// is running.
+    /// On a follower whose leader has a hung or slow disk: starts a timeout, unless one is running.
+    /// If the leader stays silent until it expires, the follower forgets that leader, so that
+    /// another can be elected.
     pub(super) fn watch_sick_leader(&mut self) {
         let Some(leader) = self.leader() else {
             return;

@@ -9,15 +9,16 @@ use std::collections::BTreeMap;
 use super::ELECTION_TICKS;
 use crate::NodeId;
 
-/// The number of failures after which the next offer still comes at the next tick. They last for
-/// one election timeout, in which a receiver that is only busy, or is making room, usually
-/// finishes.
+/// After up to this many failed snapshot transfers in a row, the leader still tries again at the
+/// next tick. These attempts last for one election timeout, in which a receiver that is only busy,
+/// or is making room, usually finishes.
 const PROMPT_RETRIES: u32 = ELECTION_TICKS as u32;
 
-/// The longest pause between two offers. It is the most that a member waits after it has got room.
+/// The longest pause between two attempts to send a member a snapshot. So it is the most that the
+/// member waits after its disk has got room.
 const PAUSE_TICKS_MAX: u32 = 5 * ELECTION_TICKS as u32;
 
-/// The members whose latest transfer has failed.
+/// A leader's backoff for each member whose latest snapshot transfer has failed.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotRetries {
     members: BTreeMap<NodeId, Backoff>,

@@ -1,4 +1,6 @@
-//! Reads a stored snapshot, with its live entries, for a transfer to another node.
+//! Reads a stored snapshot for a transfer to another node, with its *live* entries: the log entries
+//! whose payloads the state machine still needs. A *generation* is the number under which a
+//! replica's log and snapshot are stored.
 //!
 //! The transfer runs on another thread while the replica goes on. So entries, the snapshot, or the
 //! whole generation can be removed in the middle of it.
@@ -28,7 +30,7 @@ enum SourceError {
     BodyOutsideEntry,
 }
 
-/// Where one stored snapshot is.
+/// Locates one stored snapshot, and reads it for a transfer to another node.
 #[derive(Clone)]
 pub(super) struct SnapshotSource {
     store: Arc<dyn LogStore>,
@@ -117,8 +119,8 @@ impl SnapshotSource {
         Ok(entries)
     }
 
-    /// Fails if the snapshot's generation was dropped during the transfer: its missing entries
-    /// would be mistaken for freed ones.
+    /// Fails if the replica's log was replaced or deleted during the transfer. The entries that are
+    /// missing for that reason would be mistaken for ones that are no longer needed.
     fn check_generation(&self) -> Result<(), BoxError> {
         match self.store.state(self.group)? {
             Some(state) if state.generation == self.generation && !state.removed => Ok(()),
@@ -174,7 +176,8 @@ fn copy_body(data: &[u8], position: &BodyPosition) -> Result<Bytes, SourceError>
     Ok(Bytes::copy_from_slice(body))
 }
 
-/// Converts an entry without its shared bodies for the transfer.
+/// Converts a stored entry, which has references in place of its shared message bodies, to the
+/// message that a snapshot transfer sends.
 fn encode_stripped(stripped: Stripped) -> transport::LogEntry {
     let references = stripped.references.iter().map(|reference| BodyReference {
         offset: reference.offset,

@@ -1,9 +1,11 @@
-//! Spare entries: those that are applied and no longer live, and that
-//! [compaction](super::compaction) keeps so that a member can catch up from the log.
+//! Spare entries: applied log entries that the state machine no longer needs, and that
+//! [compaction](super::compaction) keeps so that a member can catch up from the log. The entries
+//! that the machine still needs are *live*.
 //!
-//! They only save work, because the member can get a snapshot instead. So each replica, whatever
-//! its role, reports their size to its node's [`DiskSpace`](super::DiskSpace), and removes them
-//! when the node asks it to give way. That needs no leader and no new entry.
+//! Spare entries only save work, because the member can get a snapshot instead. So each replica,
+//! whatever its role, reports their size to its node's [`DiskSpace`](super::DiskSpace). That report
+//! is its *claim*. The replica removes the entries when the node is short of space and asks for
+//! that, which needs no leader and no new entry.
 //!
 //! The size is an estimate, because nobody keeps the sizes of single entries. A wrong estimate
 //! changes which group gives way first and how early. It cannot keep a large log on a disk that
@@ -14,17 +16,17 @@ use super::{Effect, GroupCore};
 use crate::NodeId;
 use crate::machine::Machine;
 
-/// At least the size of a log divided by this number counts as spare, even if the live messages
-/// could explain all of it. A log that is in truth all spare is then compacted while an eighth of
-/// its size is left above the alarm's limit.
+/// A replica reports at least its log's size divided by this number as removable (spare), even if
+/// the queued messages could account for the whole log. So a log that is in truth all removable is
+/// compacted while an eighth of its size is still free above the disk alarm's limit.
 const SPARE_MIN_DIVISOR: u64 = 16;
 
-/// Removing spare entries must free more than the snapshot that it writes, by at least one block of
-/// a disk.
+/// Entries that are only kept for lagging members are worth removing only if that frees this many
+/// bytes (one disk block) more than the new snapshot takes.
 const GAIN_BYTES_MIN: u64 = 4 << 10;
 
-/// A claim is renewed when it has changed by more than its size divided by this number, so that a
-/// busy group seldom takes the node's lock.
+/// A replica reports the size of its removable entries again when that has changed by more than the
+/// last reported size divided by this number. So a busy group seldom takes the node's lock.
 const CLAIM_TOLERANCE_DIVISOR: u64 = 8;
 
 /// A reachable member that has not advanced during this many requests to remove spare entries is
@@ -32,25 +34,28 @@ const CLAIM_TOLERANCE_DIVISOR: u64 = 8;
 /// timeout.
 const STALLED_REQUESTS_MAX: u32 = super::ELECTION_TICKS as u32;
 
-/// A replica's account of its spare entries.
+/// A replica's bookkeeping for its spare entries: those that it only keeps so that other members
+/// can catch up from the log.
 #[derive(Debug, Default)]
 pub(super) struct SpareEntries {
     compacted_live: CompactedLiveEntries,
-    /// The claim that the node knows. `None` if it may know another one, or none.
+    /// The size of the spare entries as last reported to the node. `None` if the node may have a
+    /// different number, or none.
     claim: Option<SpareClaim>,
-    /// The applied index at which the claim was last checked.
+    /// The applied index at which the size of the spare entries was last estimated.
     checked_applied_index: u64,
-    /// The compacted index at which the claim was last checked.
+    /// The compacted index at which the size of the spare entries was last estimated.
     checked_compacted_index: u64,
     /// The next poll must remove the spare entries.
     is_removal_requested: bool,
     /// The index after which the last removal kept the log for the slowest member.
     stalled_index: u64,
-    /// For how many requests in a row that member has stayed at `stalled_index`.
+    /// For how many removal requests in a row the slowest member has stayed at `stalled_index`.
     stalled_requests: u32,
 }
 
-/// The live entries in the compacted part of the log.
+/// The number and size of the entries in the compacted part of the log that the state machine still
+/// needs.
 #[derive(Debug, Default)]
 struct CompactedLiveEntries {
     /// The compacted index for which the entries were counted.
@@ -68,8 +73,9 @@ struct LogConsumer {
 }
 
 impl SpareEntries {
-    /// Notes the node's request to remove the spare entries. The node has dropped the claim with
-    /// that request.
+    /// Notes that the node has asked this replica to remove the entries that it only keeps for
+    /// other members. With that request the node has forgotten their reported size, so it must be
+    /// reported again.
     pub(super) fn request_removal(&mut self) {
         self.is_removal_requested = true;
         self.claim = None;
@@ -85,7 +91,8 @@ impl SpareEntries {
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Tells the node how much this replica could free, if that has changed.
+    /// Tells the node how many bytes this replica could free by removing the entries that it only
+    /// keeps for other members, if that number has changed noticeably.
     pub(super) fn claim_spare_entries(&mut self) {
         let compacted_index = self.state().compacted_index;
         let is_log_unchanged = self.spare.checked_applied_index == self.applied
@@ -115,7 +122,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Takes a snapshot and removes the spare entries, if the node has asked for that.
+    /// Takes a snapshot and removes the entries that are only kept for other members to catch up,
+    /// if the node has asked for that.
     pub(super) fn remove_spare_entries(&mut self, out: &mut Vec<Effect<M::Effect>>) {
         if !self.spare.is_removal_requested {
             return;
@@ -219,7 +227,8 @@ impl<M: Machine> GroupCore<M> {
         bytes_per_entry * entries_after.min(uncompacted_entries)
     }
 
-    /// Estimates how many of the last `log_bytes` of the applied log are spare.
+    /// Estimates how many of the last `log_bytes` of the applied log are in entries that the state
+    /// machine no longer needs.
     fn spare_part_of(&self, log_bytes: u64) -> u64 {
         let live_bytes = self.machine.live_bytes();
         let uncompacted_live_bytes = live_bytes.saturating_sub(self.spare.compacted_live.bytes);

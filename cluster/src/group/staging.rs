@@ -7,24 +7,26 @@
 //!                                     ─▶ the group installs the snapshot, and drops its old generation
 //! ```
 //!
-//! A staged snapshot has a generation of its own, so it never mixes with the log that the replica
-//! still uses. An aborted transfer leaves no data behind: its generation is dropped by the sink, or
-//! when the node next starts. This module knows nothing of mailboxes: the caller passes a callback
-//! that delivers the event to the replica.
+//! A *generation* is the number under which a replica's log and snapshot are stored. A staged
+//! snapshot has a generation of its own, so it never mixes with the log that the replica still
+//! uses. An aborted transfer leaves no data behind: its generation is dropped by the sink, or when
+//! the node next starts. This module knows nothing of mailboxes: the caller passes a callback that
+//! delivers the event to the replica.
 //!
-//! A queue's transfer never fills the disk. If the snapshot does not fit well above the alarm's
-//! limit, the replica is told, and may discard its old log while the transfer
-//! goes on. At that limit the transfer waits for the store to free space. If none comes, it goes
-//! on, because the group may need this replica in order to be drained. It is refused when the store
-//! would be left without room to work.
+//! A queue's transfer never fills the disk. If the snapshot would bring the free space near the
+//! disk alarm's limit, the replica is told, and may discard its old log while the transfer goes on.
+//! At that limit the transfer waits for the store to free space. If none is freed, the transfer
+//! goes on, because the queue may need this replica in order to be drained. The snapshot is refused
+//! when the store would be left without room to work.
 //!
-//! A shared body is freed with its last holder, and only two transfers run at a time. So if the
-//! shared bodies of an old log would not fit again, the replica is told at once, and the first
-//! offer is refused. That lets the other groups follow.
+//! A *shared body* is a large message body that the store keeps once for the entries of several
+//! groups. It is freed with the last entry that refers to it, and only two transfers run at a time.
+//! So if the shared bodies of an old log would not fit on the disk a second time, the replica is
+//! told at once, and the first offer of the snapshot is refused. That lets the other groups get
+//! their offers, and discard their logs too.
 //!
-//! A staged entry holds its shared bodies at once, so one that the node has cannot be freed before
-//! the transfer ends. Only one transfer at a time asks for a body. So a node receives each body
-//! once, for all groups.
+//! A staged entry keeps its shared bodies from being freed as soon as it is written. Only one
+//! transfer at a time asks for a body. So a node receives each body once, for all groups.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -46,8 +48,8 @@ use crate::transport::{
 };
 use crate::{GroupId, NodeId};
 
-/// A transfer asks for bodies of about this size at a time, which is what a peer link has on the
-/// wire.
+/// The receiver of a snapshot requests about this many bytes of missing message bodies at a time.
+/// That is as much as a peer link has in flight.
 const WANTED_BYTES: usize = 2 << 20;
 
 /// A snapshot that was refused for its size is tried again when the disk has room for the bytes
@@ -79,23 +81,27 @@ enum StagingError {
 /// The state that all incoming snapshot transfers of a node share.
 #[derive(Default)]
 struct Transfers {
+    /// The next candidate for the generation number under which an incoming snapshot is stored.
     next_generation: AtomicU32,
     disk_space: Arc<DiskSpace>,
     /// For each group whose last snapshot would have filled the disk: how many bytes of it had
     /// arrived.
     refused_bytes: Mutex<BTreeMap<GroupId, u64>>,
-    /// The groups whose first offer was refused for its shared bodies, and that have not got a
-    /// snapshot since.
+    /// The groups whose first snapshot offer was refused because its shared message bodies would
+    /// not fit on the disk, and that have not got a snapshot since. Their next offer is not refused
+    /// for that reason.
     postponed_groups: Mutex<BTreeSet<GroupId>>,
     /// The groups that are receiving a snapshot.
     receiving_groups: Mutex<BTreeSet<GroupId>>,
-    /// The bodies that a transfer has asked for, and has not stored yet.
+    /// The shared message bodies that some transfer has requested from its sender, and has not
+    /// stored yet.
     requested_bodies: Mutex<BTreeSet<BodyKey>>,
     /// Wakes the waiting transfers when bodies have left `requested_bodies`.
     bodies_released: Condvar,
 }
 
-/// Stages the snapshots that arrive at one node, at most one for each group at a time.
+/// Receives the snapshots that arrive at one node, and stores them until their replicas install
+/// them. Each group receives at most one at a time.
 pub struct SnapshotStager {
     store: Arc<dyn LogStore>,
     writer: Arc<dyn Submit>,
@@ -187,7 +193,8 @@ impl SnapshotStager {
 }
 
 impl Transfers {
-    /// Takes the next generation number under which `group` has nothing stored.
+    /// Allocates a generation number (the number under which a log is stored) that `group` does not
+    /// use yet.
     fn unused_generation(&self, store: &dyn LogStore, group: GroupId) -> u32 {
         let current_generation = generation_in_use(store, group);
         let stored_generations = store.generations(group).unwrap_or_default();
@@ -218,7 +225,8 @@ impl Transfers {
     }
 }
 
-/// The first generation number that an incarnation uses for staged snapshots: its time in seconds.
+/// The first generation number under which this run of the node stores incoming snapshots: the
+/// run's start time (`incarnation`) in seconds.
 ///
 /// So a lower number is from an earlier incarnation. A higher one can be too, if that incarnation
 /// has staged more than one snapshot per second.
@@ -228,8 +236,8 @@ pub(super) fn first_generation(incarnation: u64) -> u32 {
     (seconds as u32).max(1)
 }
 
-/// Drops the snapshots that earlier incarnations have staged and not installed. No replica of the
-/// store may be open.
+/// Deletes the snapshots that earlier runs of this node have received and not installed. No replica
+/// of the store may be open.
 ///
 /// A replica does the same when it is opened, but a node whose disk is full needs the space before
 /// that.
@@ -254,14 +262,15 @@ pub fn drop_staged(store: &dyn LogStore) -> Result<(), crate::log::Error> {
     store.write(&writes, true)
 }
 
-/// The generation of the group's log. `None` if the replica's state is not stored, or cannot be
-/// read.
+/// The generation number under which the group's current log is stored. `None` if the replica's
+/// state is not stored, or cannot be read.
 fn generation_in_use(store: &dyn LogStore, group: GroupId) -> Option<u32> {
     let state = store.state(group).ok().flatten()?;
     Some(state.generation)
 }
 
-/// A shared body that a staged entry refers to.
+/// A message body that an entry of an incoming snapshot refers to, and that is stored apart from
+/// the entry, once for all groups.
 #[derive(Clone, Copy)]
 struct EntryBody {
     /// The index of the entry.
@@ -290,14 +299,14 @@ struct StagingSink {
     writer: Arc<dyn Submit>,
     store: Arc<dyn LogStore>,
     transfers: Arc<Transfers>,
-    /// The bodies that the node lacked when their entries were staged, and that this transfer has
-    /// not asked for yet.
+    /// The shared message bodies that the node lacked when their entries were written, and that
+    /// this transfer has not requested yet.
     lacking_bodies: VecDeque<EntryBody>,
-    /// The bodies that this transfer has asked for, and waits for.
+    /// The shared message bodies that this transfer has requested from the sender, and waits for.
     requested_bodies: Vec<EntryBody>,
     /// Hands an event to the replica.
     deliver: Box<dyn Fn(Event) + Send>,
-    /// The replica was told that the snapshot is staged.
+    /// Whether the whole snapshot is stored, and the replica was told so.
     is_complete: bool,
 }
 
@@ -323,8 +332,9 @@ impl StagingSink {
         Ok(())
     }
 
-    /// Estimates the size of the snapshot's shared bodies: that of the old log's, as far as the
-    /// announced size allows.
+    /// Estimates the size of the shared message bodies that the snapshot refers to. The estimate is
+    /// the size of those in the replica's old log, capped in proportion to the snapshot's announced
+    /// size.
     fn expected_shared_bytes(&self) -> u64 {
         let Some(generation) = generation_in_use(&*self.store, self.group) else {
             return 0;
@@ -351,8 +361,8 @@ impl StagingSink {
             self.report_shortage();
         }
 
-        // A snapshot that is no more than a peer link has on the wire is within the alarm's margin
-        // for such writes.
+        // A small snapshot never waits for space. It is no more than a peer link has in flight, and
+        // the disk alarm's margin allows for such writes.
         let can_wait = self.written_bytes + remaining_bytes > WANTED_BYTES as u64;
         loop {
             match disk_space.admit(bytes, can_wait) {
@@ -362,7 +372,8 @@ impl StagingSink {
                 }
                 Admission::Wait => {
                     disk_space.wait_for_space(bytes);
-                    // The peers may not have been ready to confirm anything at the last report.
+                    // Report again: last time, the peers may not yet have been able to confirm that
+                    // the replica can discard its log.
                     self.report_shortage();
                 }
                 Admission::Refused => {
@@ -382,7 +393,8 @@ impl StagingSink {
         }
     }
 
-    /// Tells the replica that room is short, while the transfer goes on.
+    /// Tells the replica that the disk is short of space for the snapshot, while the transfer goes
+    /// on.
     fn report_shortage(&mut self) {
         let shortage = self.describe_shortage();
         (self.deliver)(Event::SnapshotLacksRoom(Box::new(shortage)));
@@ -397,7 +409,8 @@ impl StagingSink {
         (self.deliver)(Event::SnapshotLacksRoom(Box::new(shortage)));
     }
 
-    /// Returns the report of a shortage. The first call takes a generation for the empty log.
+    /// Builds the report that tells the replica that the disk is short of space. The first call
+    /// allocates the generation number that the replica uses if it discards its log.
     fn describe_shortage(&mut self) -> Shortage {
         let generation = *self
             .empty_generation
@@ -409,8 +422,9 @@ impl StagingSink {
         }
     }
 
-    /// Moves about [`WANTED_BYTES`] of the lacking bodies to this transfer's requests, and adds
-    /// them to `requested_by_node`.
+    /// Chooses about [`WANTED_BYTES`] of the missing message bodies for this transfer to request
+    /// next. Adds them to `requested_by_node`, the bodies that any transfer of this node has
+    /// requested.
     ///
     /// A body that has been requested already goes to the back of the queue. One that the store has
     /// got meanwhile is dropped.
@@ -433,7 +447,8 @@ impl StagingSink {
         self.lacking_bodies.extend(pending_bodies);
     }
 
-    /// Ends this transfer's requests for bodies, and wakes the transfers that wait for them.
+    /// Withdraws this transfer's requests for shared message bodies, and wakes the other transfers
+    /// that wait for the same bodies.
     fn release_requested_bodies(&mut self) {
         let mut requested_by_node = self.transfers.requested_bodies.lock();
         for body in self.requested_bodies.drain(..) {
@@ -442,7 +457,9 @@ impl StagingSink {
         self.transfers.bodies_released.notify_all();
     }
 
-    /// Returns the write for the `data` that the sender has sent for a requested `body`.
+    /// Returns the write that stores `data`, which the sender has sent for the requested `body`.
+    /// Empty data means that the sender has removed the entry, so the write then removes it here
+    /// too.
     fn body_write(&self, body: EntryBody, data: Bytes) -> Result<Write, StagingError> {
         if data.is_empty() {
             // The sender has removed the entry. The log after the snapshot frees it here too.
@@ -603,8 +620,9 @@ impl Drop for StagingSink {
     }
 }
 
-/// Converts an entry of a snapshot, which has references in place of its shared bodies. Returns
-/// `None` unless the bodies ascend, lie within the whole entry, and give it a possible size.
+/// Converts a received snapshot entry, which has references in place of its shared message bodies,
+/// to the form that the store takes. Returns `None` unless the bodies are in ascending order, lie
+/// within the complete entry, and give that entry a valid size.
 fn decode_stripped(entry: transport::LogEntry) -> Option<Stripped> {
     let mut references = Vec::new();
     let mut bodies_end = 0;

@@ -4,7 +4,8 @@
 //! An entry is readable as soon as it is appended, even before it is synced. So the cache keeps
 //! every entry until the writer reports it as persisted.
 //!
-//! raft-rs gets entries with placeholders (see [`super::codec`]); the payloads stay here.
+//! raft-rs gets entries with *placeholders*, which hold only the length of the payload (see
+//! [`super::codec`]). The payloads stay here. A *poll* is one call of `GroupCore::poll`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -34,26 +35,28 @@ const SINGLE_READS_MAX: usize = 8;
 /// larger.
 const SINGLE_READS_BYTES_MAX: usize = 2 << 20;
 
-/// How many range reads are cached until the end of a poll: one for each follower, and one for
-/// applying.
+/// How many of the entry ranges that raft-rs has read from the store are cached until the end of a
+/// poll: one for each follower, and one for applying.
 const RANGE_READS_MAX: usize = 4;
 
-/// The limit for all groups' caches together, as a multiple of one cache's size limit. Above it,
-/// all caches are small.
+/// The limit for all groups' entry caches together, as a multiple of one cache's size limit. Above
+/// it, leaders too shrink their caches to a follower's size.
 const FULL_CACHES_MAX: usize = 32;
 
-/// A small cache has the normal size divided by this number.
+/// The entry cache of a follower, or of any replica while memory is short, has the normal size
+/// divided by this number.
 const SMALL_CACHE_DIVISOR: usize = 16;
 
 /// How many of the entries that are persisted and applied stay in the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retention {
-    /// For a leader, which reads entries again to deliver them and to send them to followers that
-    /// are behind.
+    /// Keep up to the cache's full size. For a leader, which reads entries again to deliver their
+    /// messages and to send them to followers that are behind.
     Full,
-    /// For a follower, which only needs them if it is elected.
+    /// Keep a fraction of the cache's size. For a follower, which needs applied entries only if it
+    /// is elected.
     Small,
-    /// For an idle replica.
+    /// Keep no applied entries. For an idle replica.
     Nothing,
 }
 
@@ -103,7 +106,7 @@ pub(super) struct LogView {
     cache_bytes_max: usize,
     /// The total cache size of all groups that share the limit.
     caches_size: Arc<CachesSize>,
-    /// This cache's share of `caches_size`.
+    /// The bytes that this replica has added to the total in `caches_size`.
     counted_bytes: usize,
     /// The index of the last entry that was handed to the writer.
     last_index: u64,
@@ -117,13 +120,14 @@ pub(super) struct LogView {
     /// needed next.
     range_reads: RefCell<VecDeque<Vec<LogEntry>>>,
     read_ahead: RefCell<ReadAhead>,
-    /// An append to a follower waits for a read.
+    /// Whether an append to a follower waits for entries that the reader threads have yet to read.
     pub(super) is_append_waiting: Cell<bool>,
     /// The payloads of entries that were passed to raft-rs and are not appended to the log yet.
     held_payloads: BTreeMap<EntryId, Bytes>,
     /// A member needs a snapshot, but the stored one was taken before it joined.
     pub(super) is_snapshot_wanted: Cell<bool>,
     pub(super) snapshot_retries: SnapshotRetries,
+    /// Whether a snapshot transfer waits for a fresh snapshot to be taken.
     pub(super) renewal: Cell<SnapshotRenewal>,
     /// The error of a read that raft-rs requested. raft-rs would panic on the error and lose the
     /// reason, so it was given a dummy result instead. All later output of raft-rs must be
@@ -133,16 +137,17 @@ pub(super) struct LogView {
 
 /// The progress of taking a new snapshot before one is sent.
 ///
-/// A log with shared bodies gets a new snapshot first, so that few of those bodies have to follow
-/// in appends. Each transfer goes through these steps once, so a busy group cannot put it off
-/// forever.
+/// If the log has shared message bodies, the leader takes a new snapshot first. A snapshot transfer
+/// sends only the bodies that the receiver lacks, while the appends after it carry all of theirs.
+/// Each transfer goes through these steps once, so a busy group cannot put it off forever.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SnapshotRenewal {
     /// No transfer waits for a new snapshot.
     Idle,
     /// A transfer waits, and the next poll must take a snapshot if it can.
     Wanted,
-    /// That poll has run, so the stored snapshot is sent as it is.
+    /// The replica has taken a new snapshot if it could, so the stored snapshot is now sent as it
+    /// is.
     Done,
 }
 
@@ -427,8 +432,8 @@ impl LogView {
         self.counted_bytes = bytes;
     }
 
-    /// Replaces the log and the replica state with the snapshot that was staged under
-    /// `state.generation`.
+    /// Switches this view to the received snapshot that is stored under `state.generation`: empties
+    /// the caches, and replaces the replica state.
     pub(super) fn reset(&mut self, state: ReplicaState) {
         self.cache.clear();
         self.cache_bytes = 0;
@@ -555,12 +560,14 @@ impl LogView {
         Ok(entries)
     }
 
-    /// The size of the shared bodies in the stored entries, in bytes.
+    /// The size in bytes of the message bodies that this log's entries refer to, and that the store
+    /// keeps once for all groups.
     pub(super) fn shared_bytes(&self) -> u64 {
         self.store.shared_bytes(self.group, self.state.generation)
     }
 
-    /// Starts the next wanted read, unless one is running, and returns it for the reader threads.
+    /// Returns the next queued read of log entries for the reader threads, and marks it as running.
+    /// Returns `None` if a read is running already, or none is needed.
     pub(super) fn next_read(&mut self) -> Option<Read> {
         self.read_ahead.borrow_mut().start(
             self.group,
@@ -570,7 +577,7 @@ impl LogView {
         )
     }
 
-    /// Whether a read is wanted or running.
+    /// Whether a read of log entries is queued for the reader threads, or running.
     pub(super) fn is_reading(&self) -> bool {
         self.read_ahead.borrow().is_reading()
     }
@@ -678,7 +685,8 @@ impl LogView {
         Ok(entries)
     }
 
-    /// Keeps entries that raft-rs has read until the end of the poll, which needs their payloads.
+    /// Caches `entries`, which raft-rs has just read, until the end of the poll. raft-rs got only
+    /// placeholders, so their payloads are looked up next.
     fn cache_range_read(&self, entries: Vec<LogEntry>) {
         let mut range_reads = self.range_reads.borrow_mut();
         range_reads.push_back(entries);
@@ -730,7 +738,8 @@ fn offset_from(first: &LogEntry, index: u64) -> Option<usize> {
     usize::try_from(offset).ok()
 }
 
-/// Reads the index at which a stored log ends, including entries that await their repair.
+/// Reads the index at which a stored log ends. Missing entries that a repair has yet to restore
+/// count as part of the log.
 pub(super) fn stored_last(
     store: &dyn LogStore,
     group: GroupId,

@@ -1,5 +1,5 @@
-//! Access to stored replicas that are not running: those of earlier incarnations, and those that
-//! were removed from their groups.
+//! Access to stored replicas that are not running: those from earlier runs of this node, and those
+//! that were removed from their groups.
 
 use std::sync::Arc;
 
@@ -70,7 +70,7 @@ impl Io {
         self.submit_unsynced(Write::DropGroup { group });
     }
 
-    /// Deletes a staged snapshot that no replica will install.
+    /// Deletes a received snapshot, stored under `generation`, that no replica will install.
     pub fn delete_staged(&self, group: GroupId, generation: u32) {
         self.submit_unsynced(Write::DropGeneration { group, generation });
     }

@@ -74,8 +74,8 @@ pub(super) fn end_with(terms: &mut Vec<LogPosition>, index: u64, term: u64) -> b
     true
 }
 
-/// Forgets the terms that end before `compacted_index` and have no entry in `live`, which must be
-/// ascending.
+/// Drops the terms that end before `compacted_index`, unless they have an entry that the state
+/// machine still needs. `live` has the indexes of those entries, and must be ascending.
 pub(super) fn prune(terms: &mut Vec<LogPosition>, compacted_index: u64, live: &[Range<u64>]) {
     let mut needed_terms = Vec::with_capacity(terms.len());
     for (position, start) in terms.iter().enumerate() {

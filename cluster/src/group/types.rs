@@ -1,4 +1,9 @@
 //! A group's options, events, effects and errors.
+//!
+//! The *machine* is the group's replicated state machine, and the *shell* carries out the replica's
+//! IO. A *live* entry is an applied one whose payload the machine still needs. A replica in the
+//! *log-loss state* may have lost entries that it had acknowledged, and has no vote until it has
+//! caught up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,32 +34,36 @@ pub struct Options {
     pub caches_size: Arc<CachesSize>,
     /// The free space of the disk, which all groups of a node share.
     pub disk_space: Arc<super::DiskSpace>,
-    /// What repairs know about the shared bodies in the store. All groups of one store share it.
+    /// The shared message bodies that log repairs have requested or verified. All groups of one
+    /// store share this record, so that each body is fetched once.
     pub repaired_bodies: Arc<super::RepairedBodies>,
     /// How many bytes the log may grow before the group takes a snapshot and compacts the log.
     pub snapshot_log_bytes: u64,
-    /// How long entries that are no longer needed may stay in a log that does not grow. The
-    /// replica's owner keeps the time: see [`super::GroupCore::reclaim`].
+    /// How long entries that are no longer needed may stay in a log that does not grow. The replica
+    /// has no timer for this: its actor measures the time, and calls [`super::GroupCore::reclaim`].
     pub reclaim_after_ms: u64,
     /// Whether followers are told of each commit at once, rather than with the next append or
     /// heartbeat.
     pub eager_commit: bool,
-    /// Whether every replica performs the machine's effects, not only the leader.
+    /// Whether every replica emits the effects of applied entries, not only the leader.
     pub effects_everywhere: bool,
     /// This node's incarnation, which grows with every start.
     pub incarnation: u64,
     /// Whether a replica without stored state may have existed before, on a disk that was lost.
     pub may_have_lost_log: bool,
-    /// How many ticks an empty replica in the log-loss state waits before it bootstraps, even if
-    /// its peers are empty too. Other nodes may still report that the group exists: see
-    /// [`super::GroupCore::await_existing_group`].
+    /// How many ticks an empty replica that may have lost its log waits before it starts the group
+    /// as a new one, even if its peers are empty too. Other nodes may still report that the group
+    /// exists: see [`super::GroupCore::await_existing_group`].
     pub bootstrap_after_ticks: u64,
-    /// The placement epoch to store if the replica is new: see [`ReplicaState::placement_epoch`].
+    /// The number of the placement decision that puts the replica on this node. It is stored if the
+    /// replica is new: see [`ReplicaState::placement_epoch`].
     pub placement_epoch: u64,
-    /// The earliest placement epoch that can have added this replica. Additions with an older epoch
-    /// were for an earlier replica on this node, and do not end the log-loss state.
+    /// The number (epoch) of the earliest placement decision that can have added this replica to
+    /// its group. A membership change with an older epoch added an earlier replica on this node. So
+    /// applying it does not give this replica its vote after a log loss.
     pub added_since_epoch: u64,
-    /// The recovery epoch to store if the replica is new: see [`ReplicaState::recovery_epoch`].
+    /// The epoch of the group's latest forced recovery. It is stored if the replica is new: see
+    /// [`ReplicaState::recovery_epoch`].
     pub recovery_epoch: u64,
     /// The supported and the agreed format version.
     pub versions: Versions,
@@ -111,7 +120,8 @@ pub fn panic_if_injected(panics_on: Option<&[u8]>, payload: &[u8]) {
 /// A replica's role in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Proposals are accepted, and everything committed before this term has been applied.
+    /// This replica is the leader, accepts proposals, and has applied everything that was committed
+    /// before its term.
     Leader,
     /// This replica has won the election, but has not applied all entries of earlier terms yet.
     Elected,
@@ -126,7 +136,7 @@ pub enum Event {
     Message(Bytes),
     /// The writer has stored everything up to the write with this number.
     Persisted(u64),
-    /// A read from [`super::GroupCore::next_read`] was performed.
+    /// The reader threads have finished the read that [`super::GroupCore::next_read`] returned.
     Fetched,
     /// 100 ms have passed. A replica needs ticks only while it
     /// [is active](super::GroupCore::is_active).
@@ -137,12 +147,14 @@ pub enum Event {
     PeerUp(NodeId),
     /// Messages to and from a peer may have been lost. The peer may or may not be reachable.
     PeerLinkReset(NodeId),
-    /// These nodes of the cluster have a [sick](crate::disk_health) disk, and no others.
+    /// The complete list of the cluster's nodes whose disk is [sick](crate::disk_health): hung or
+    /// very slow.
     SickNodes(Vec<NodeId>),
-    /// Start an election now, unless this node is sick. Sent to the preferred leader of a new
-    /// group.
+    /// Start an election now, unless this node's disk is hung or very slow and the other voters can
+    /// elect a leader without it. Sent to the preferred leader of a new group.
     Campaign,
-    /// A peer's snapshot is completely staged under `generation`.
+    /// A peer's snapshot has arrived completely, and is stored under `generation`, ready to be
+    /// installed.
     SnapshotStaged {
         /// The Raft message that announced the snapshot.
         message: Bytes,
@@ -153,7 +165,8 @@ pub enum Event {
     },
     /// A peer's snapshot does not fit on the disk beside this replica's log.
     SnapshotLacksRoom(Box<super::Shortage>),
-    /// The disk is short of space: remove the entries that are only kept for other members.
+    /// The disk is short of space: remove the log entries that are only kept so that other members
+    /// can catch up.
     RemoveSpareEntries,
     /// A snapshot's transfer has ended.
     SnapshotSent {
@@ -169,7 +182,8 @@ pub enum Event {
     Damaged(Box<crate::log::Error>),
 }
 
-/// What a group asks of its shell, to be done in order.
+/// An action that a replica asks its IO shell to carry out. Effects must be carried out in their
+/// order.
 #[derive(Debug)]
 pub enum Effect<E> {
     /// A Raft message for a peer. May be dropped.
@@ -213,7 +227,8 @@ pub enum Effect<E> {
         /// The leader of that term, if known.
         leader: Option<NodeId>,
     },
-    /// Send the stored snapshot to a peer, together with the live entries that the snapshot covers.
+    /// Send the stored snapshot to a peer, together with the older log entries whose payloads the
+    /// state machine still needs.
     SendSnapshot {
         /// The node to send the snapshot to.
         to: NodeId,
@@ -221,7 +236,8 @@ pub enum Effect<E> {
         message: Bytes,
         /// The stored replica state, which says where the snapshot is in the store.
         state: Box<ReplicaState>,
-        /// The live entries to send with the snapshot, as ascending ranges of their indexes.
+        /// The indexes of the entries that the state machine still needs, as ascending ranges.
+        /// These entries are sent with the snapshot.
         live: Vec<std::ops::Range<u64>>,
     },
 }

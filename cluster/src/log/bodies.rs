@@ -1,9 +1,10 @@
-//! Decides when a store writes and deletes shared bodies: large parts that the entries of several
-//! groups have in common.
+//! Decides when a store writes and deletes shared bodies: large message bodies that the log entries
+//! of several Raft groups have in common.
 //!
-//! A store keeps such a body in a record of its own, and a [`Reference`] in each entry that has it:
-//! the body's *holders*. The store joins them when it reads an entry, and only a snapshot transfers
-//! them apart. A damaged body is damage of each holder.
+//! A store keeps such a body in a record of its own, and a [`Reference`] in each entry that
+//! contains it. Those entries are the body's *holders*. The store puts the bodies back when it
+//! reads an entry; only a snapshot transfers entries and bodies separately. If a body is damaged,
+//! so is each of its holders.
 //!
 //! Invariants:
 //! - After each atomic write, a body is stored if and only if an entry holds it. So no crash can
@@ -28,16 +29,16 @@ use crate::GroupId;
 /// a record of its own costs at least a block of the disk.
 pub const BODY_LEN_MIN: usize = 4 << 10;
 
-/// A function that passes the *bodies* in an entry's data to its callback, ascending and without
-/// overlap. Those are the ranges that are not needed to parse the rest. A body has a name if other
-/// entries may have it too.
+/// A function that passes the ranges of the message *bodies* in an entry's data to its callback,
+/// ascending and without overlap. Bodies are the ranges that are not needed to parse the rest. A
+/// body comes with a name if other entries may contain it too.
 pub type FindBodies = fn(GroupId, &LogEntry, &mut dyn FnMut(Range<usize>, Option<BodyName>));
 
 /// Identifies a shared body: its name, its CRC-32 and its length. The latter two keep bodies apart
 /// if a fault has given them the same name.
 pub type BodyKey = [u8; size_of::<BodyName>() + 2 * size_of::<u32>()];
 
-/// What a stored entry has in place of a body.
+/// What a stored entry has in place of a shared body: the body's position and key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reference {
     /// Where the body starts in the entry's whole data, in bytes.
@@ -55,16 +56,18 @@ pub struct Stripped {
     pub references: Vec<Reference>,
 }
 
-/// A change to a store's records of bodies and holders. No record is put while it exists.
+/// A change to a store's records of shared bodies, and of the entries that refer to them (their
+/// holders). No record is put while it exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Stores a body, with its [holes](Write::Body::holes).
+    /// Stores a body, with its damaged ranges, or [holes](Write::Body::holes).
     PutBody(BodyKey, Bytes, Vec<Range<usize>>),
     /// Deletes a body.
     DeleteBody(BodyKey),
-    /// Records that an entry holds a body, for [`Holders::insert`] after a restart.
+    /// Records that an entry refers to a shared body. After a restart, these records are passed to
+    /// [`Holders::insert`].
     PutHolder(EntryId, BodyKey),
-    /// Deletes the record that an entry holds a body.
+    /// Deletes the record that an entry refers to a shared body.
     DeleteHolder(EntryId, BodyKey),
 }
 
@@ -73,17 +76,18 @@ pub enum Change {
 pub struct Plan {
     /// The references of each entry of a [`Write::Append`], in the order of the writes.
     pub references: Vec<Vec<Reference>>,
-    /// The changes to the records of bodies and holders, to be carried out in order.
+    /// The changes to the records of shared bodies and of the references to them, to be carried out
+    /// in order.
     pub changes: Vec<Change>,
 }
 
-/// Tracks which of a store's entries hold which bodies. This takes about 30 bytes for each
-/// reference, and 100 for each body.
+/// Tracks which of a store's entries refer to which shared bodies. This takes about 30 bytes for
+/// each reference, and 100 for each body.
 #[derive(Debug, Default)]
 pub struct Holders {
     /// The references in each log, by its group and generation. Logs without any are left out.
     logs: BTreeMap<(GroupId, u32), LogReferences>,
-    /// The number of each body's holders. It is 0 only while a plan is being made.
+    /// The number of entries that refer to each body. It is 0 only while a plan is being made.
     holder_counts: BTreeMap<Arc<BodyKey>, usize>,
 }
 
@@ -101,7 +105,7 @@ struct Planner<'a, HasBody> {
     holders: &'a mut Holders,
     /// Tells whether the store had a body intact before these writes.
     has_body: HasBody,
-    /// The bodies that these writes have brought so far. Each is put at most once.
+    /// The bodies that the writes planned so far have contained. Each is stored at most once.
     offered_bodies: BTreeSet<BodyKey>,
     plan: Plan,
 }
@@ -135,8 +139,8 @@ impl Holders {
             .map_or(0, |log| log.body_bytes)
     }
 
-    /// Updates the holders for `writes`, and returns the changes that the store must write with
-    /// them.
+    /// Updates the reference counts of the shared bodies for `writes`, and returns the changes that
+    /// the store must write atomically with them.
     ///
     /// Without `find`, new entries stay whole. `has_body` tells whether the store has a body
     /// intact.
@@ -163,7 +167,8 @@ impl Holders {
 }
 
 impl<HasBody: Fn(&BodyKey) -> bool> Planner<'_, HasBody> {
-    /// Plans the holders and the bodies that `write` adds.
+    /// Plans to store the shared bodies that `write` contains, and the references from its entries
+    /// to them.
     fn add_entries_and_bodies(&mut self, write: &Write, find: Option<FindBodies>) {
         match write {
             Write::Append {
@@ -195,7 +200,7 @@ impl<HasBody: Fn(&BodyKey) -> bool> Planner<'_, HasBody> {
                     self.add_holder(holder, reference.key);
                 }
             }
-            // Nothing would ever delete a body without a holder.
+            // A body that no entry refers to is ignored, because nothing would ever delete it.
             Write::Body {
                 key, data, holes, ..
             } if self.holders.holder_counts.contains_key(key) => {
@@ -205,7 +210,8 @@ impl<HasBody: Fn(&BodyKey) -> bool> Planner<'_, HasBody> {
         }
     }
 
-    /// Plans to store a body, unless the store has it intact or an earlier write has brought it.
+    /// Plans to store a body, unless the store has it intact or an earlier write of the same list
+    /// has contained it.
     fn offer_body(&mut self, key: BodyKey, data: Bytes, holes: &[Range<usize>]) {
         let is_first_offer = self.offered_bodies.insert(key);
         if !is_first_offer {
@@ -232,7 +238,7 @@ impl<HasBody: Fn(&BodyKey) -> bool> Planner<'_, HasBody> {
         }
     }
 
-    /// Deletes the holders among the entries that `write` removes or replaces.
+    /// Drops the references to shared bodies from the entries that `write` removes or replaces.
     fn release_removed_entries(&mut self, write: &Write) {
         match write {
             Write::Append {
@@ -274,8 +280,8 @@ impl<HasBody: Fn(&BodyKey) -> bool> Planner<'_, HasBody> {
         }
     }
 
-    /// Deletes the holders among the entries at `indexes`. Their bodies stay, even without a
-    /// holder.
+    /// Drops the references to shared bodies from the entries at `indexes`. The bodies stay for
+    /// now, even if no reference is left.
     fn release_entries(&mut self, group: GroupId, generation: u32, indexes: RangeInclusive<u64>) {
         let Holders {
             logs,
@@ -313,7 +319,7 @@ impl<HasBody: Fn(&BodyKey) -> bool> Planner<'_, HasBody> {
         }
     }
 
-    /// Deletes each body whose last holder the plan deletes.
+    /// Plans to delete each shared body whose last reference the plan deletes.
     fn delete_unreferenced_bodies(&mut self) {
         let changes = &mut self.plan.changes;
         let holder_counts = &mut self.holders.holder_counts;
@@ -330,13 +336,13 @@ impl<HasBody: Fn(&BodyKey) -> bool> Planner<'_, HasBody> {
 }
 
 impl Reference {
-    /// The bytes that the body takes in the entry's whole data.
+    /// The byte range that the body takes in the entry's whole data.
     pub fn range(&self) -> Range<usize> {
         let start = self.offset as usize;
         start..start + body_len(&self.key)
     }
 
-    /// Whether this reference names `body`, which then has the checksum and the length in the key.
+    /// Whether `body` has the checksum and the length that this reference's key states.
     pub fn names(&self, body: &[u8]) -> bool {
         let name = &self.key[..size_of::<BodyName>()];
         body_key(name, body) == self.key
@@ -367,7 +373,7 @@ impl Stripped {
     /// Puts the shared bodies back into the entry. `None` if the references do not fit its data.
     ///
     /// `read_body` appends a body to its second argument, or nothing if the body is missing or
-    /// corrupt. Zeros then take its place, and become a hole of the result.
+    /// corrupt. Zeros then take the body's place, and the result lists that range as damaged.
     ///
     /// # Errors
     /// The first error of `read_body`.
@@ -419,7 +425,7 @@ fn body_key(name: &[u8], body: &[u8]) -> BodyKey {
     key
 }
 
-/// The length of the body with this key, with which the key ends.
+/// Extracts the body's length from the last four bytes of its key.
 fn body_len(key: &BodyKey) -> usize {
     let mut len_field = &key[key.len() - size_of::<u32>()..];
     len_field.get_u32() as usize

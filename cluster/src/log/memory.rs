@@ -21,9 +21,9 @@ pub struct MemoryStore {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// What reads see.
+    /// The records that reads see.
     current: Content,
-    /// What a crash leaves.
+    /// The records that survive a crash.
     durable: Content,
     /// The batches written since the last sync, in order. Applying them to `durable` gives
     /// `current`.
@@ -55,7 +55,7 @@ struct Content {
     /// The damaged ranges of entries.
     holes: BTreeMap<EntryId, Vec<Range<usize>>>,
     bodies: BTreeMap<BodyKey, Bytes>,
-    /// The records from which a restart learns which entry holds which body.
+    /// The records from which a restart learns which entry refers to which shared body.
     holders: BTreeSet<(EntryId, BodyKey)>,
     states: BTreeMap<GroupId, ReplicaState>,
     chunks: BTreeMap<ChunkId, Bytes>,
@@ -208,7 +208,8 @@ impl MemoryStore {
         !self.corrupt_records().is_empty()
     }
 
-    /// The stored records that are corrupt, and the entries that hold a corrupt body.
+    /// The stored records that are corrupt, and the entries that refer to a corrupt or lost shared
+    /// body.
     pub fn corrupt_records(&self) -> Vec<Record> {
         let content = &self.inner.lock().current;
         let mut records: Vec<Record> = content.corrupt.iter().copied().collect();
@@ -276,7 +277,8 @@ impl Content {
         self.bodies.get(key)
     }
 
-    /// Reads an entry without its bodies, and without regard to its holes.
+    /// Reads an entry without its shared bodies, and without checking for damaged ranges in its
+    /// data.
     fn read_stripped(&self, id: EntryId) -> Result<Option<Stripped>, Error> {
         if self.is_corrupt(id.into()) {
             return Err(corrupt_entry(id));
@@ -302,8 +304,8 @@ impl Content {
         joined
     }
 
-    /// Reads what a store on a disk would have left of an entry: garbage in its holes, and its
-    /// outline restored.
+    /// Simulates what a store on a disk would have left of a damaged entry: garbage in the damaged
+    /// ranges, with the bytes around the message bodies restored.
     fn read_remains(&self, id: EntryId, find: Option<FindBodies>) -> Option<Remains> {
         let mut remains = self.join_bodies(id)?;
         let outline = outline(id.group, &remains.entry, find);
@@ -326,7 +328,7 @@ impl Content {
             .ok_or_else(|| corrupt_entry(id))
     }
 
-    /// Carries out a list of writes, and the plan that was made for them.
+    /// Carries out a list of writes, and the changes of shared bodies that `plan` has for them.
     fn apply_batch(&mut self, writes: &[Write], plan: &Plan) {
         for change in &plan.changes {
             self.apply_body_change(change);
@@ -400,7 +402,7 @@ impl Content {
                 self.holes.insert(id, remains.holes.clone());
                 self.entries.insert(id, remains.entry.clone());
             }
-            // The plan has turned this write into a change.
+            // `apply_batch` has already stored the body, as one of the plan's changes.
             Write::Body { .. } => {}
             Write::State { group, ref state } => {
                 self.corrupt.remove(&Record::State(group));

@@ -1,5 +1,5 @@
-//! The threads that read entries from the disk for all groups of a node, so that no actor's thread
-//! waits for it.
+//! The threads that read log entries from the disk for all Raft groups of a node, so that no
+//! actor's thread waits for the disk.
 //!
 //! Reads are served in the order of their arrival. The queue has no bound of its own: a replica has
 //! one read at a time.
@@ -17,7 +17,7 @@ use crate::metrics::METRICS;
 /// A read fetches no further entry after this time, which is also what a sync may take. So on a
 /// slow disk, read-ahead delays neither the read's first entry nor other groups for long.
 const READ_TIME_MAX: Duration = Duration::from_millis(10);
-/// A read ends at a gap of this many removed entries. Looking them up costs about as much as
+/// Read-ahead stops at a gap of this many removed entries. Looking them up costs about as much as
 /// starting another read.
 const GAP_MAX: u64 = 64;
 
@@ -32,8 +32,9 @@ pub struct Read {
     pub(crate) entries_max: usize,
     /// The read ends with the entry that brings the total size to this many bytes.
     pub(crate) bytes_max: usize,
-    /// The entries, ascending, or the error of the first index. Only the replica that has made the
-    /// request shares this, so no later one can get an outdated result.
+    /// Receives the result: the entries, ascending, or the error of reading the first index. Only
+    /// the replica that has made the request shares this cell, so a later replica of the group
+    /// cannot get an outdated result.
     pub(crate) result: Arc<OnceLock<Result<Vec<LogEntry>, Error>>>,
 }
 
@@ -80,8 +81,8 @@ impl Read {
     }
 }
 
-/// Takes reads, and performs each of them later. Implemented by [`Reader`], and by its stand-in in
-/// simulations.
+/// Queues requests to read log entries, which are carried out later. Implemented by [`Reader`], and
+/// by its replacement in simulations.
 pub trait SubmitRead: Send + Sync + 'static {
     /// Queues a read; never waits for the disk.
     fn submit_read(&self, read: Read);
@@ -89,8 +90,8 @@ pub trait SubmitRead: Send + Sync + 'static {
 
 /// A listener that is notified when a [`Read`] has its result.
 pub trait Fetched: Send + Sync + 'static {
-    /// Reports that the read of `group` was performed. This is called on a reader thread; it must
-    /// not block, and must not lose the notification.
+    /// Reports that the read which `group` has requested has its result. This is called on a reader
+    /// thread; it must not block, and must not lose the notification.
     fn fetched(&self, group: GroupId);
 }
 

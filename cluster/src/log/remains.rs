@@ -5,9 +5,10 @@
 //! outline = (len:varint byte*len body_len:varint)*
 //! ```
 //!
-//! An entry's *outline* is its data without its [bodies](FindBodies). A store keeps spare copies of
-//! it, because one damaged header would hide all that follows. No search for the next header is
-//! safe: a body can look like one.
+//! An entry's *outline* is its data without its message [bodies](FindBodies). A store keeps spare
+//! copies of it, because one damaged header would hide all that follows. No search for the next
+//! header is safe: a body can look like one. A *hole* is a byte range of the data that may be
+//! wrong.
 
 use std::ops::Range;
 
@@ -20,10 +21,10 @@ use crate::GroupId;
 /// A damaged entry, and which parts of it cannot be trusted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remains {
-    /// The entry. Its data has the original length, with arbitrary bytes in the holes.
+    /// The entry. Its data has the original length, with arbitrary bytes in the damaged ranges.
     pub entry: LogEntry,
     /// The ranges of the entry's data that may be wrong. [`Remains::restore`] shrinks them to the
-    /// bodies that they hit.
+    /// message bodies that they overlap.
     pub holes: Vec<Range<usize>>,
 }
 
@@ -51,13 +52,14 @@ pub fn outline(group: GroupId, entry: &LogEntry, find: Option<FindBodies>) -> Ve
 }
 
 impl Remains {
-    /// The entry, if it has no holes.
+    /// The entry, if no range of its data is damaged.
     pub fn whole(self) -> Option<LogEntry> {
         self.holes.is_empty().then_some(self.entry)
     }
 
-    /// Puts the entry's [`outline`] back, and shrinks each hole to the bodies in it. `None` if the
-    /// outline does not fit.
+    /// Overwrites the bytes around the message bodies from a spare copy, the entry's [`outline`],
+    /// and shrinks each damaged range to the bodies in it. `None` if the outline does not fit the
+    /// entry.
     pub fn restore(mut self, mut outline: &[u8]) -> Option<Self> {
         let mut data = self.entry.data.to_vec();
         let mut bodies = Vec::new();
@@ -89,8 +91,8 @@ impl Remains {
         Some(self)
     }
 
-    /// Fills the holes from another copy of the same entry, as far as that is intact. A copy with
-    /// another length is ignored.
+    /// Fills the damaged ranges from another copy of the same entry. Only ranges that are damaged
+    /// in both copies remain holes. A copy with another length is ignored.
     pub fn merge(mut self, other: Self) -> Self {
         let len = self.entry.data.len();
         if other.entry.data.len() != len {

@@ -17,7 +17,8 @@ const READ_BYTES_MIN: usize = 4 << 10;
 pub struct Scrub {
     /// The groups that are not finished. The first one is being read.
     groups: VecDeque<GroupId>,
-    /// What is left to read of the first group; `None` until its state has been read.
+    /// What is left to read of the group at the front of `groups`; `None` until its replica state
+    /// has been read.
     unread: Option<UnreadRecords>,
 }
 

@@ -35,8 +35,9 @@ mod sizing;
 
 /// A write that takes longer than this is logged.
 const SLOW_WRITE: Duration = Duration::from_secs(1);
-/// Up to this many queued bytes, the writer is only woken at the end of the submitting thread's
-/// turn. More are worth a sync of their own.
+/// Up to this many queued bytes, the writer is only woken when the submitting thread has finished
+/// handling its current event, so that one sync covers all requests from that event. More bytes are
+/// worth a sync of their own.
 const DEFERRED_BYTES_MAX: usize = 32 << 10;
 /// How often the writer checks whether a congested store has recovered.
 const CONGESTION_POLL: Duration = Duration::from_millis(2);
@@ -90,7 +91,7 @@ pub trait Persisted: Send + Sync {
 pub struct Stopped;
 
 /// Persists each group's requests in order and reports their completion. Implemented by [`Writer`],
-/// and by its stand-in in simulations.
+/// and by its replacement in simulations.
 pub trait Submit: Send + Sync {
     /// Queues a request; never waits for the disk.
     ///
@@ -143,8 +144,8 @@ impl Writer {
         queue.backlog.push(request);
         METRICS.waiting_bytes.set(queue.backlog.bytes() as i64);
 
-        // If the writer is only woken at the end of this thread's turn, one sync carries all the
-        // requests of that turn.
+        // Wake the writer only when this thread has finished handling its current event, so that
+        // one sync covers all the requests from that event.
         if queue.is_writer_asleep && queue.backlog.bytes() <= DEFERRED_BYTES_MAX {
             let is_deferred = inline::defer(&self.shared);
             if is_deferred {
@@ -155,8 +156,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns the times of the writes since the last call, and the age of the running one. Never
-    /// waits for the disk.
+    /// Returns the durations of the disk writes since the last call, and how long the write in
+    /// progress has been running. Never waits for the disk.
     pub fn take_sample(&self) -> Sample {
         let sample = self.shared.write_times.lock().take_sample(uptime_ms());
         METRICS
@@ -203,7 +204,7 @@ struct Shared {
 #[derive(Default)]
 struct RequestQueue {
     backlog: Backlog,
-    /// Whether the writer's thread waits, and nobody has woken it yet.
+    /// Whether the writer's thread waits for requests, and nobody has woken it yet.
     is_writer_asleep: bool,
     /// Whether new requests are refused.
     is_stopped: bool,
@@ -241,7 +242,8 @@ impl Shared {
     }
 }
 
-/// The job that [`Writer::submit`] defers: it wakes the writer's thread.
+/// Wakes the writer's thread. [`Writer::submit`] defers this until the submitting thread has
+/// finished handling its current event.
 impl Job for Shared {
     fn run(self: Arc<Self>, _: Thread) {
         self.wake_writer(self.queue.lock());
@@ -325,7 +327,8 @@ fn write_until_stopped(shared: &Shared, store: &dyn LogStore) -> Result<(), Erro
             }
         }
 
-        // The listeners' inline jobs would delay the next batch, so they only run if there is none.
+        // Within `inline::turn`, the work that the listeners trigger runs on this thread. That
+        // would delay the next batch, so it is only allowed if no request waits.
         let is_idle = shared.queue.lock().backlog.is_empty();
         if is_idle {
             inline::turn(Thread::Io, || batch.report_persisted());
@@ -380,8 +383,8 @@ fn wait_for_requests(shared: &Shared) -> PendingWork {
     }
 }
 
-/// Takes the requests of the next batch. If all are held back, waits for another one or for
-/// [`CONGESTION_POLL`], and returns none.
+/// Takes the requests of the next batch. If congestion holds back all requests, waits for a new one
+/// or for [`CONGESTION_POLL`], and returns an empty list.
 fn take_requests(shared: &Shared, bytes_max: usize, is_congested: bool) -> Vec<Request> {
     let mut queue = shared.queue.lock();
     let requests = queue.backlog.take(bytes_max, is_congested);

@@ -20,8 +20,8 @@ const DIFFERENT_CRL_SCOPE: i32 = 44;
 const CA_MD_TOO_WEAK: i32 = 68;
 const INVALID_CA: i32 = 79;
 
-/// The index of a TLS session's slot for the sentence that names a refused certificate and the
-/// reason.
+/// The index of the OpenSSL `ex_data` slot in which a TLS session keeps the error message that says
+/// which certificate was refused, and why.
 pub(super) static REFUSAL_SLOT: LazyLock<Index<Ssl, OnceLock<String>>> =
     LazyLock::new(|| Ssl::new_ex_index().expect("it only fails without memory"));
 
@@ -116,7 +116,8 @@ pub(super) fn describe_refusal(leaf: &X509Ref, reason: &str) -> String {
     )
 }
 
-/// Whether a certificate says nothing about its uses.
+/// Whether a certificate has neither a Basic Constraints nor a Key Usage extension, and so says
+/// nothing about its uses.
 fn is_unconstrained(certificate: &X509Ref) -> bool {
     // The bindings show extensions only as text.
     let Ok(text) = certificate.to_text() else {

@@ -1,5 +1,6 @@
-//! The operator's calls: one JSON document in, rows of JSON out. Binary items of any size may
-//! follow the call, and may be among the rows.
+//! Admin calls: the requests that the operator's command-line tool sends to a node. A *call* is one
+//! JSON document, and its answer is a series of JSON documents, the *rows*. *Binary items*, which
+//! are byte strings of any size, may follow the call, and may be among the rows.
 //!
 //! The tool authenticates with the cluster secret like a node, and uses the node id 0. The
 //! documents are opaque to this layer.
@@ -22,11 +23,13 @@ use super::listener::ConnectionState;
 use super::{PAYLOAD_LEN_MAX, Secret};
 use crate::tls::Credentials;
 
-/// The size limit for one row or call, in bytes. It leaves room for the message's framing.
+/// The size limit in bytes for one JSON document, be it an operator's request or a row of its
+/// answer. It leaves room for the gRPC message's framing.
 const DOCUMENT_LEN_MAX: usize = MESSAGE_LEN_MAX - 1_024;
 /// How many rows are buffered until the tool reads them.
 const ROWS_MAX: usize = 64;
-/// Binary items are sent in pieces of this size, so that [`ROWS_MAX`] of them take 4 MiB.
+/// Binary data in an operator's request or its answer is sent in pieces of this size, so that
+/// [`ROWS_MAX`] buffered pieces take 4 MiB.
 const PIECE_LEN: usize = 64 << 10;
 /// How long a node waits for a tool to close the stream after its answer.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,25 +45,25 @@ const EX_NOPERM: u32 = 77;
 /// The node's end of an admin call's response stream.
 type Responses = mpsc::Sender<Result<wire::AdminResponse, Status>>;
 
-/// Handles admin calls.
+/// Handles the requests (admin calls) that the operator's tool sends to this node.
 pub trait AdminHandler: Send + Sync + 'static {
     /// Starts to handle `call`, a JSON document. Must return at once, because it runs on the
     /// transport's own thread. The answer may follow from any thread.
     fn call(&self, call: String, answer: AdminAnswer);
 }
 
-/// The handle through which a node answers one call. If it is dropped without `finish` or `fail`,
-/// the call ends with an error.
+/// The handle through which a node answers one request from the operator's tool. If it is dropped
+/// without `finish` or `fail`, the request ends with an error.
 #[derive(Debug)]
 pub struct AdminAnswer {
-    /// Takes the rows and the pieces of binary items for the tool.
+    /// Sends the answer's JSON rows and pieces of binary data towards the operator's tool.
     items_tx: mpsc::Sender<admin_response::Kind>,
-    /// Has the pieces of the binary items that the tool sends.
+    /// Receives the pieces of the binary data that the operator's tool sends after its request.
     pieces_rx: mpsc::Receiver<wire::AdminData>,
     outcome_tx: oneshot::Sender<Result<(), AdminError>>,
 }
 
-/// Why a call failed.
+/// Why a request from the operator's tool has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct AdminError {
@@ -306,7 +309,8 @@ async fn run_handler(
     }
 }
 
-/// The tool's end of a call, from which it reads the answer's rows and binary items.
+/// The operator's tool's end of a request to a node. The tool reads the answer's JSON rows and
+/// binary data from it.
 #[derive(Debug)]
 pub struct AdminRows {
     responses: Streaming<wire::AdminResponse>,

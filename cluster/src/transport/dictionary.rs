@@ -1,4 +1,6 @@
-//! The shared fragments that a stream has carried lately, so that a repeated one is sent as a
+//! Deduplicates the bytes on a peer link's stream. A *shared fragment* is a piece of an envelope's
+//! payload that probably recurs, such as the body of a message for several queues. The *dictionary*
+//! has the shared fragments that the stream has carried lately, so that a repeated one is sent as a
 //! reference.
 //!
 //! Each end of a stream has a dictionary, which begins and ends with the stream. Both see the same
@@ -16,14 +18,14 @@ use warren_proto::transport as wire;
 
 use super::send_queue::BATCH_LEN;
 
-/// The shortest part that is shared. For less than a page, the lookup and two more fragments
-/// outweigh the saving.
+/// The shortest part of a payload that is deduplicated. For less than a page, the lookup and two
+/// more fragments outweigh the saving.
 pub(super) const SHARED_LEN_MIN: usize = 4 << 10;
 /// The size limit for a dictionary: a quarter of the smallest send queue. It is part of the
 /// protocol.
 pub(super) const BYTES_MAX: usize = 8 << 20;
 
-/// What a peer did wrong when its batch cannot be expanded.
+/// What a peer did wrong if the deduplicated fragments in one of its messages cannot be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ExpandError {
     #[error("it referred to an unknown fragment")]
@@ -34,7 +36,8 @@ pub(super) enum ExpandError {
     BatchTooLong,
 }
 
-/// One end's copy of the shared fragments that a stream has carried lately.
+/// One end's copy of the payload fragments that a stream has carried lately and that may recur. A
+/// repeated fragment is sent as a reference into this dictionary.
 ///
 /// On the wire, a reference is a shared fragment that has a key and an empty payload.
 #[derive(Default, PartialEq)]

@@ -1,5 +1,5 @@
-//! Runs the tasks of an outgoing stream [inline], so that a sender's own thread
-//! writes to the socket.
+//! Runs the tasks of an outgoing stream [inline], that is, on the thread that wakes them. So the
+//! thread that sends an envelope also writes it to the socket.
 //!
 //! Each such task is also spawned on a runtime with threads of its own. The runtime polls the task
 //! whenever the thread that wakes it cannot run it inline. So under load, the outgoing streams are
@@ -45,7 +45,8 @@ impl hyper::rt::Executor<BoxFuture<'static, ()>> for InlineExecutor {
     }
 }
 
-/// A future that any thread may poll: inline as a [`Job`], or through its [`RuntimeTask`].
+/// A future that any thread may poll: either the thread that wakes it, as a [`Job`], or a thread of
+/// the runtime, through its [`RuntimeTask`].
 struct InlineTask {
     /// `None` once the future has ended.
     future: Mutex<Option<BoxFuture<'static, ()>>>,
@@ -109,8 +110,8 @@ impl Job for InlineTask {
         }
     }
 
-    /// Always true: only a stream's task wakes the task of its connection, so a slow job between
-    /// the two would hold up the whole peer link.
+    /// Always true. The task of an HTTP/2 connection is woken only by the task of its stream, and
+    /// must run directly after it. Slow work between the two would hold up the whole peer link.
     fn is_continued(&self) -> bool {
         true
     }

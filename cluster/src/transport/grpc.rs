@@ -4,6 +4,9 @@
 //! That thread has a single-threaded runtime of its own, so that no slow actor delays failure
 //! detection, and so that the inbox gets envelopes and changes of peers in one order. Snapshot
 //! sources and sinks run on a blocking pool, and outgoing streams on the threads of `executor.rs`.
+//!
+//! The *inbox* is the callback that gets what peers send. An *admin call* is a request from the
+//! operator's tool. A *refusal* is a handshake in which one node has rejected the other.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{SocketAddr, TcpListener};
@@ -41,8 +44,8 @@ use crate::liveness::{self, Effect, Event, Liveness, Stale};
 pub(super) const MESSAGE_LEN_MAX: usize = 4 << 20;
 /// How many gRPC messages are buffered between a task and the stream that it writes to.
 pub(super) const STREAM_BUFFER_LEN: usize = 2;
-/// The HTTP/2 flow control window of a stream, in bytes. It limits the bytes in flight: once they
-/// have left the send queue, an express envelope can no longer overtake them.
+/// The HTTP/2 flow control window of a stream, in bytes. It limits the bytes in flight, which
+/// matters because a short, urgent envelope can overtake only what is still in the send queue.
 const STREAM_WINDOW: u32 = 2 << 20;
 /// The HTTP/2 flow control window of a connection, in bytes.
 const CONNECTION_WINDOW: u32 = 16 << 20;
@@ -59,11 +62,13 @@ const BLOCKING_THREADS_MAX: usize = 32;
 /// The number of cores per thread for outgoing streams. On a small machine, more threads would
 /// only wake each other.
 const CORES_PER_SENDER: usize = 8;
-/// How long each step of a shutdown waits: for admin calls, and for snapshot sinks that block.
+/// How long each step of a shutdown waits: for the operator's requests in progress, and for threads
+/// that are storing snapshots.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The minimum interval between two log lines for the same refusal.
+/// The minimum interval between two log lines about the same refused handshake.
 const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
-/// The maximum number of different refusals that are logged within [`REFUSAL_LOG_INTERVAL_MS`].
+/// The maximum number of different refused handshakes that are logged within
+/// [`REFUSAL_LOG_INTERVAL_MS`].
 const RECENT_REFUSALS_MAX: usize = 256;
 /// The failure detector ticks at least this often within [`Options::unreachable_after_ms`].
 const TICKS_PER_TIMEOUT: u64 = 20;
@@ -111,7 +116,8 @@ pub(super) struct Shared {
     /// The runtime of the outgoing streams.
     pub(super) send_runtime: tokio::runtime::Handle,
     liveness: Mutex<Liveness>,
-    /// The texts of logged refusals, each with the time in milliseconds when it was last logged.
+    /// The log lines about refused handshakes, each with the time in milliseconds when it was last
+    /// logged.
     recent_refusals: Mutex<HashMap<String, u64>>,
     /// Limits the snapshots that are being sent.
     pub(super) outgoing_snapshot_permits: Semaphore,
@@ -119,7 +125,7 @@ pub(super) struct Shared {
     pub(super) pending_snapshots: AtomicUsize,
     /// Limits the snapshots that are being received.
     pub(super) incoming_snapshot_permits: Semaphore,
-    /// Limits the admin calls in progress.
+    /// Limits the number of requests from the operator's tool that are in progress.
     pub(super) admin_call_permits: Arc<Semaphore>,
 }
 
@@ -287,7 +293,8 @@ impl Handle {
     }
 
     /// Closes all peer links and the listener. Once this returns, the inbox gets no more calls.
-    /// Waits up to two seconds for a blocked sink. The inbox must not call this.
+    /// Waits up to two seconds for a thread that is storing a snapshot. The inbox must not call
+    /// this.
     pub fn shutdown(mut self) {
         self.stop_and_join();
     }
@@ -442,8 +449,8 @@ impl Shared {
         }
     }
 
-    /// Checks a node that this node has called. Refuses a node of another cluster, and one that
-    /// was permanently removed and still has its old data directory.
+    /// Checks a node that this node has connected to. Refuses a node of another cluster, and one
+    /// that was permanently removed and still has its old data directory.
     pub(super) fn check_callee(&self, callee: &Authenticated) -> Result<(), Refusal> {
         if self.identity.membership.is_foreign(&callee.introduction) {
             return Err(Refusal::ForeignData(callee.name.clone()));
@@ -454,8 +461,9 @@ impl Shared {
         Ok(())
     }
 
-    /// Passes the event to the failure detector and performs its effects. Only the transport's
-    /// thread calls this.
+    /// Passes `event` to the failure detector, and reports the resulting changes of peers to the
+    /// inbox. If a peer has restarted, also resets its peer link. Only the transport's thread calls
+    /// this.
     pub(super) fn update_liveness(&self, event: Event) {
         let mut effects = Vec::new();
         self.liveness
@@ -571,7 +579,8 @@ pub(super) fn client(channel: Channel) -> TransportClient<Channel> {
         .max_encoding_message_size(MESSAGE_LEN_MAX)
 }
 
-/// Builds the runtime of the transport's own thread. The name is that of its blocking pool.
+/// Builds the runtime of the transport's own thread. The thread name given here applies only to the
+/// runtime's blocking pool.
 fn build_main_runtime() -> std::io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -6,6 +6,10 @@
 //! Each hello offers a range of [format versions](crate::version), and the ranges must overlap. A
 //! node offers other nodes nothing below its cluster's version, and offers tools all that it
 //! supports.
+//!
+//! The *caller* opens the stream, and the *callee* serves it. A *hello* is an end's first message:
+//! its identity, its view of the cluster, and a random challenge. A *proof* is an HMAC that is
+//! keyed with the cluster secret. A *tool* is an operator's command-line client.
 
 use bytes::Bytes;
 use hmac::{Hmac, Mac as _};
@@ -41,7 +45,7 @@ pub(super) enum Purpose {
 }
 
 impl Purpose {
-    /// The text that stands for this purpose in a proof. It is part of the protocol.
+    /// The text for this purpose that goes into the handshake's HMAC. It is part of the protocol.
     fn label(self) -> &'static str {
         match self {
             Self::PeerLink => "link",
@@ -59,7 +63,7 @@ enum Role {
 }
 
 impl Role {
-    /// The text that stands for this role in a proof. It is part of the protocol.
+    /// The text for this role that goes into the handshake's HMAC. It is part of the protocol.
     fn label(self) -> &'static str {
         match self {
             Self::Caller => "warren caller",
@@ -68,7 +72,8 @@ impl Role {
     }
 }
 
-/// A hello together with its bytes on the wire, which the proofs cover.
+/// One end's first handshake message (hello), together with its bytes on the wire. The HMACs that
+/// authenticate both ends cover those bytes.
 #[derive(Clone, Debug)]
 struct EncodedHello {
     hello: Hello,
@@ -217,7 +222,7 @@ pub(super) struct Caller {
     expected_callee: Option<ExpectedCallee>,
 }
 
-/// The node that must answer a call.
+/// The name and the id of the node that the caller expects at the other end of the stream.
 #[derive(Debug)]
 struct ExpectedCallee {
     name: String,
@@ -248,8 +253,8 @@ impl Caller {
         }
     }
 
-    /// Adds to the hello the callee's latest incarnation that this node has met. The callee may
-    /// have lost that number with its disk.
+    /// Adds to this node's hello the latest incarnation (process lifetime) of the callee that this
+    /// node has met. The callee may have lost that number with its disk.
     pub(super) fn with_callee_incarnation(mut self, incarnation: u64) -> Self {
         let mut hello = self.ours.hello;
         hello.your_incarnation = incarnation;
@@ -420,7 +425,8 @@ impl Callee {
 }
 
 impl Authenticated {
-    /// Takes over what a hello claims. Its sender's proof must have been verified.
+    /// Builds the identity of the other end from what its `hello` claims. That end must have proved
+    /// that it knows the secret.
     fn from_hello(hello: Hello) -> Self {
         let introduction = Introduction {
             node: hello.node,
@@ -589,7 +595,8 @@ fn prove(
     Bytes::copy_from_slice(&mac.finalize().into_bytes())
 }
 
-/// Returns the HMAC over everything that a proof covers, ready to be finalized or verified.
+/// Returns the HMAC with which the end in `role` proves that it knows the secret, ready to be
+/// finalized or verified. It covers the role, the stream's purpose and both hellos.
 fn proof_mac(
     secret: &Secret,
     role: Role,

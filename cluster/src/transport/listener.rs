@@ -173,8 +173,8 @@ pub(super) fn accept_connections(
         Some((socket, acceptor))
     });
 
-    // The TLS handshakes run concurrently. The admission limits their number, and the socket their
-    // time.
+    // The TLS handshakes run concurrently. The admission control limits their number, and the
+    // socket's deadline limits their duration.
     let handshakes = sockets
         .map(move |socket| tokio::spawn(accept_tls(socket, tls.clone())))
         .buffer_unordered(usize::MAX);

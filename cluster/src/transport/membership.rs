@@ -25,8 +25,8 @@ pub struct MembershipView {
     pub recovery_epoch: u64,
     /// The cluster's nodes, as far as this node knows.
     pub nodes: BTreeSet<NodeId>,
-    /// The node has applied everything that was committed before it started, so a node that is
-    /// missing from `nodes` is not a member.
+    /// Whether the node has applied all metadata that was committed before it started. If so, a
+    /// node that is missing from `nodes` is not a member of the cluster.
     pub is_up_to_date: bool,
 }
 
@@ -132,9 +132,11 @@ pub struct Introduction {
     pub lists_us: Option<bool>,
     /// The reporting node's clock at the handshake, in milliseconds since 1970; 0 if not reported.
     pub time_ms: u64,
-    /// The reporting node's opinion of the cluster's agreed time, at the handshake.
+    /// The reporting node's offset to the time that most nodes agree on, and the latest forward
+    /// jump of that time, at the handshake.
     pub clock_opinion: warren_proto::group::ClockOpinion,
-    /// This node's latest incarnation that the reporting node has met; 0 if not reported.
+    /// The latest incarnation (process lifetime) of this node that the reporting node has met; 0 if
+    /// not reported.
     pub our_incarnation: u64,
 }
 

@@ -177,7 +177,8 @@ impl PeerLink {
     }
 }
 
-/// Lets other tasks run if the batch has shared fragments.
+/// Yields to other tasks if `batch` has payload fragments that are deduplicated through the
+/// stream's dictionary.
 ///
 /// References to such fragments take time to process but hardly any room in the socket. Without
 /// yielding, one stream could starve the other peer links and the failure detector.

@@ -88,7 +88,7 @@ impl Reassembler {
         let port = Port(fragment.port);
         let to = fragment.to;
 
-        // Whole express envelopes of other flows can arrive between two fragments.
+        // Short envelopes for other mailboxes can overtake, and arrive whole between two fragments.
         let is_last = fragment.rest == 0;
         if is_last && !self.is_reassembling(Flow::of(port, to)) {
             let payload = Bytes::copy_from_slice(&fragment.payload);

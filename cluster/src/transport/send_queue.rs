@@ -3,13 +3,15 @@
 //! One stream at a time drains the queue, using a [`StreamToken`]. A reset invalidates the token
 //! and drops all queued envelopes.
 //!
-//! The queue has two lanes, so that a quiet group does not wait behind the megabytes of a busy one.
-//! A short envelope takes the express lane if its [`Flow`] may overtake everything in the bulk
-//! lane. Each batch has all of the express lane and then some of the bulk lane, so every flow stays
-//! in order and neither lane starves.
+//! The queue consists of two FIFO queues, called *lanes*, so that a group with little traffic does
+//! not wait behind the megabytes of a busy one. A short envelope takes the *express lane* if its
+//! [`Flow`] may overtake everything in the *bulk lane*. A *batch* is the content of one gRPC
+//! message. Each batch has all of the express lane and then some of the bulk lane, so every flow
+//! stays in order and neither lane starves.
 //!
-//! In the bulk lane, the [`SharedParts`] of a payload are fragments of their own, for the
-//! [dictionary].
+//! Envelopes in the bulk lane are sent in *fragments*. The [`SharedParts`] of a payload, which
+//! probably recur in other envelopes, become fragments of their own, so that the [dictionary] can
+//! replace repeated ones with references.
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
@@ -28,11 +30,12 @@ use super::{Envelope, PAYLOAD_LEN_MAX, Port, SendError, SharedParts};
 use crate::metrics::METRICS;
 use crate::{GroupId, inline};
 
-/// The payload bytes that one batch takes from the bulk lane. Longer payloads are fragmented. An
-/// express envelope may have to wait for a whole batch.
+/// The most payload bytes that one gRPC message takes from the queue of ordinary (bulk) envelopes.
+/// Longer payloads are fragmented. A short, urgent (express) envelope may have to wait for that
+/// many bytes.
 pub(super) const BATCH_LEN: usize = 256 << 10;
-/// Up to this many queued bytes, a sender writes them to the socket itself. Copying more takes
-/// longer than a wake-up.
+/// Up to this many queued bytes, the thread that sends an envelope writes them to the socket
+/// itself. Copying more takes longer than waking the stream's own thread.
 const INLINE_BYTES_MAX: usize = 32 << 10;
 /// The maximum number of envelopes in one batch.
 const BATCH_COUNT_MAX: usize = 4_096;
@@ -42,15 +45,17 @@ const CLOSED_BYTES_MAX: usize = 1 << 20;
 const CLOSED_LEN_MAX: usize = 1_024;
 /// The bytes charged for each envelope in addition to its payload.
 const OVERHEAD: usize = 64;
-/// The longest payload that can take the express lane.
+/// The longest payload that may take the express lane, in which short envelopes overtake the other
+/// queued ones.
 const EXPRESS_LEN_MAX: usize = 16 << 10;
-/// The size limit for the express lane, including the overhead. Further envelopes take the bulk
-/// lane. It applies to Raft messages and to the others separately, so that clients cannot push
-/// votes and heartbeats out of the lane.
+/// The size limit for the express lane, in which short envelopes overtake the others, including the
+/// overhead. Further envelopes take the ordinary (bulk) lane. The limit applies to Raft messages
+/// and to other envelopes separately, so that clients cannot push votes and heartbeats out of the
+/// express lane.
 const EXPRESS_BYTES_MAX: usize = 128 << 10;
-/// Long envelopes for sessions are refused while such envelopes fill the queue's size limit divided
-/// by this number. Their deliveries can wait in the log, where they take no memory and leave room
-/// for replication.
+/// Long envelopes with deliveries for client sessions may fill the send queue's size limit divided
+/// by this number. Further ones are refused. Their messages can wait in the log, where they take no
+/// memory, and the send queue keeps room for replication.
 const DELIVERIES_DIVISOR: usize = 4;
 
 /// A sequence of envelopes on a peer link that must arrive in the order in which they were sent.
@@ -129,17 +134,20 @@ impl StreamToken {
 /// The part of a send queue that its mutex guards.
 #[derive(Default)]
 struct State {
+    /// The express lane: short envelopes that are sent ahead of those in `bulk`.
     express: Vec<Envelope>,
     /// The size of the express lane's Raft messages in bytes, including the overhead.
     express_raft_bytes: usize,
     /// The size of the express lane's other envelopes in bytes, including the overhead.
     express_other_bytes: usize,
+    /// The bulk lane: all envelopes that are too long, or not allowed, to overtake others.
     bulk: VecDeque<BulkEnvelope>,
     /// The number of envelopes in the bulk lane, for each flow that has any.
     bulk_flows: FxHashMap<Flow, usize>,
     /// The number of envelopes in the bulk lane that belong to a [`Flow::Raft`].
     bulk_raft_len: usize,
-    /// The payload bytes of the long envelopes for sessions.
+    /// The payload bytes of the queued envelopes that are for client sessions and too long for the
+    /// express lane.
     delivery_bytes: usize,
     /// The payload bytes of the bulk lane's first envelope that were sent already.
     front_sent_bytes: usize,
@@ -162,14 +170,16 @@ struct State {
     counters: Counters,
 }
 
-/// An envelope in the bulk lane.
+/// An envelope in the ordinary (bulk) lane of the send queue, from which it is sent in fragments.
 struct BulkEnvelope {
     envelope: Envelope,
-    /// The ranges of the payload that go through the dictionary, in ascending order.
+    /// The ranges of the payload that probably recur in other envelopes, in ascending order. They
+    /// are deduplicated through the stream's dictionary.
     shared_parts: Vec<Range<usize>>,
 }
 
-/// A send queue's share of [`PeerLinkStats`](super::PeerLinkStats), which explains the fields.
+/// The traffic counters of a send queue. [`PeerLinkStats`](super::PeerLinkStats) explains the
+/// fields.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Counters {
     pub(super) is_open: bool,
@@ -231,7 +241,8 @@ impl SendQueue {
         Ok(())
     }
 
-    /// Returns the ranges of the payload that are worth sending through the dictionary.
+    /// Returns the ranges of the envelope's payload that probably recur in other envelopes, and
+    /// have a size that is worth deduplicating.
     fn find_shared_parts(&self, envelope: &Envelope) -> Vec<Range<usize>> {
         if charged_bytes(envelope) <= SHARED_LEN_MIN {
             return Vec::new();
@@ -339,14 +350,15 @@ impl Limits {
         }
     }
 
-    /// The payload bytes of long envelopes for sessions at which further ones are refused.
+    /// The limit for the payload bytes of queued long envelopes for client sessions. Once it is
+    /// reached, further such envelopes are refused.
     fn delivery_bytes_max(self) -> usize {
         self.bytes_max / DELIVERIES_DIVISOR
     }
 }
 
 impl State {
-    /// The number of envelopes in both lanes.
+    /// The number of queued envelopes.
     fn len(&self) -> usize {
         self.express.len() + self.bulk.len()
     }
@@ -393,8 +405,9 @@ impl State {
         self.bytes = 0;
     }
 
-    /// Appends the envelope to the express lane if it is short, may overtake the bulk lane and
-    /// finds room there. Otherwise appends it to the bulk lane.
+    /// Queues the envelope. It takes the express lane, which is sent first, if it is short, may
+    /// overtake everything in the bulk lane, and finds room there. Otherwise it takes the bulk
+    /// lane.
     fn push(&mut self, envelope: Envelope, shared_parts: Vec<Range<usize>>) {
         let flow = Flow::of(envelope.port, envelope.to);
         let bytes = charged_bytes(&envelope);
@@ -427,7 +440,8 @@ impl State {
         });
     }
 
-    /// Whether [`Flow::may_overtake`] holds for every envelope in the bulk lane.
+    /// Whether an envelope of `flow` may be sent ahead of all ordinary (bulk) envelopes in the
+    /// queue: see [`Flow::may_overtake`].
     fn may_overtake_bulk(&self, flow: Flow) -> bool {
         match flow {
             Flow::Control => self.bulk_raft_len == self.bulk.len(),
@@ -437,7 +451,8 @@ impl State {
         }
     }
 
-    /// Removes the express lane, and up to [`BATCH_LEN`] bytes of the bulk lane.
+    /// Removes and returns the content of the next gRPC message: all short, urgent (express)
+    /// envelopes, then up to [`BATCH_LEN`] bytes of the other ones.
     fn take_batch(&mut self) -> Vec<wire::Envelope> {
         let mut batch = Vec::with_capacity(self.len().min(BATCH_COUNT_MAX));
         self.take_express_lane(&mut batch);
@@ -516,7 +531,8 @@ impl State {
 
 impl BulkEnvelope {
     /// Returns the fragment that begins at byte `start` of the payload. A fragment has at most
-    /// [`BATCH_LEN`] bytes, and ends where a shared part begins or ends.
+    /// [`BATCH_LEN`] bytes, and ends where one of the deduplicated ranges in `shared_parts` begins
+    /// or ends.
     fn fragment_at(&self, start: usize) -> wire::Envelope {
         let payload = &self.envelope.payload;
         let next_part_index = self.shared_parts.partition_point(|part| part.end <= start);
@@ -551,8 +567,8 @@ fn charged_bytes(envelope: &Envelope) -> usize {
     envelope.payload.len() + OVERHEAD
 }
 
-/// Whether the envelope is for a session and too long for the express lane. Such envelopes have a
-/// limit of their own, given by [`DELIVERIES_DIVISOR`].
+/// Whether the envelope is for a client's session, and longer than `EXPRESS_LEN_MAX`. Such
+/// envelopes have a size limit of their own in the queue, given by [`DELIVERIES_DIVISOR`].
 fn is_long_delivery(envelope: &Envelope) -> bool {
     envelope.port == Port::SESSION && envelope.payload.len() > EXPRESS_LEN_MAX
 }

@@ -1,5 +1,9 @@
 //! Turns a list of writes into one commit, and decides which entries go to a blob file.
 //!
+//! A *commit* is one atomic write to RocksDB and the blob files. A *shared body* is a large message
+//! body that is stored once, and a *holder* is the record that an entry refers to such a body. An
+//! entry's *outline* is its data without the message bodies.
+//!
 //! Invariant: a key of an entry, a body or a holder is never put while it exists. Such keys are
 //! removed with RocksDB's single delete, which cancels only one put.
 
@@ -20,15 +24,16 @@ use super::disk::Commit;
 use super::files::BlobLocation;
 use super::{DamagedStore, RocksStore, keys};
 
-/// An entry with fewer bytes than this stays in RocksDB, because its location would take a good
-/// part of its length.
+/// An entry with fewer bytes than this stays in RocksDB: in a blob file, the pointer to it would
+/// take a good part of the entry's own length.
 const LARGE_ENTRY_LEN_MIN: usize = 512;
-/// A write uses the blob file for its large entries only if they have this many bytes together: a
-/// block of the disk. Otherwise RocksDB's compactions rewrite them, but such writes add little.
+/// A write puts its large entries into the blob file only if they have this many bytes together: a
+/// block of the disk. Otherwise they stay in RocksDB, whose compactions rewrite them, which costs
+/// little for so few bytes.
 const BLOB_WRITE_LEN_MIN: usize = bodies::BODY_LEN_MIN;
 
-/// The tombstones that a batch writes. The upkeep thread is notified only after the write, or it
-/// could compact before the tombstones exist.
+/// The RocksDB tombstones that a batch writes. The thread that reclaims disk space learns of them
+/// only after the write, or it could compact before the tombstones exist.
 #[derive(Default)]
 pub(super) struct Removals {
     pub(super) has_single_deletes: bool,
@@ -40,8 +45,8 @@ pub(super) struct Removals {
 #[derive(Default)]
 pub(super) struct RebuildSource {
     pub(super) store: Weak<DamagedStore>,
-    /// For each of its blob files that this store has linked: the file's number here, by its number
-    /// there.
+    /// Maps the number of each blob file of the damaged store that this store has hard-linked to
+    /// the number that the file has in this store.
     links: BTreeMap<u32, u32>,
 }
 
@@ -144,7 +149,7 @@ impl BatchBuilder<'_, '_> {
             } => {
                 self.put_remains(group, generation, remains)?;
             }
-            // The plan has turned this write into a change.
+            // `fill` has already stored the body, as one of the plan's changes.
             Write::Body { .. } => {}
             Write::State { group, ref state } => self.put_state(group, state),
             Write::Remove {
@@ -179,7 +184,7 @@ impl BatchBuilder<'_, '_> {
         Ok(())
     }
 
-    /// Puts or deletes a shared body, or the record that an entry holds it.
+    /// Puts or deletes a shared body, or the record that an entry refers to such a body.
     fn add_body_change(&mut self, change: &Change) -> io::Result<()> {
         match change {
             Change::PutBody(key, body, holes) if holes.is_empty() => {
@@ -207,7 +212,8 @@ impl BatchBuilder<'_, '_> {
         Ok(())
     }
 
-    /// Stores `entries` in place of all stored ones from their first index up to `stored_last`.
+    /// Deletes the stored entries from the first index of `entries` up to `stored_last`, and stores
+    /// `entries` in their place.
     fn append<'r>(
         &mut self,
         group: GroupId,
@@ -305,7 +311,7 @@ impl BatchBuilder<'_, '_> {
     }
 
     /// Stores a damaged entry. It goes to the blob file whatever its length, because only a record
-    /// there can tell which of its parts are holes.
+    /// there has a checksum per block, and so can tell which of its parts are damaged.
     fn put_remains(
         &mut self,
         group: GroupId,
@@ -330,8 +336,8 @@ impl BatchBuilder<'_, '_> {
             .put_in_blob_file(key, &[&header, &entry.data], &spare, &holes_in_payload)
     }
 
-    /// Stores a replica's state in both column families, and so in two files: no other node can
-    /// tell how this one has voted.
+    /// Stores a replica's state in both column families, and so in two files. The second copy is
+    /// needed because no other node could restore this replica's Raft vote.
     fn put_state(&mut self, group: GroupId, state: &ReplicaState) {
         let key = keys::state(group);
         let payload = state.encode_to_vec();
@@ -339,9 +345,9 @@ impl BatchBuilder<'_, '_> {
         self.put_in_entries_family(&keys::second_copy(&key), &[&payload]);
     }
 
-    /// Looks for the same record in a blob file of the store that is being copied, links that file
-    /// into this store, and returns the record's location here. `None` if no store is being copied,
-    /// it has no such record, or the link fails.
+    /// During a rebuild, avoids writing a record again: finds the same record in a blob file of the
+    /// damaged store, hard-links that file into this store, and returns the record's location here.
+    /// `None` if no store is being copied, it has no such record, or the link fails.
     fn link_from_source(&mut self, key: &BlobKey, payload: &[&[u8]]) -> Option<BlobLocation> {
         let mut source = self.store.rebuild_source.lock();
         let old_store = source.store.upgrade()?;
@@ -431,7 +437,7 @@ impl BatchBuilder<'_, '_> {
     }
 
     /// Deletes entries with a range tombstone. Only for wide ranges: each tombstone slows down all
-    /// reads, and frees no disk space, until upkeep has compacted it away.
+    /// reads, and frees no disk space, until the background thread has compacted it away.
     fn delete_entry_range(&mut self, bounds: Range<Vec<u8>>) {
         assert!(bounds.start < bounds.end, "a range tombstone is not empty");
         let family = self.store.entries_family();

@@ -31,16 +31,16 @@ pub(super) struct FileUsage {
     pub(super) final_len: Option<u64>,
     /// The size of the records that are not removed.
     pub(super) live_bytes: u64,
-    /// Whether a read has corrected a record from its parity, so that upkeep should rewrite the
-    /// file.
+    /// Whether a read has corrected a record of the file from its parity, so that garbage
+    /// collection should rewrite the file.
     pub(super) has_corrections: bool,
 }
 
-/// The locations of all records in blob files, and the usage of each file.
+/// The locations of all records in blob files, and how many bytes of each file are still needed.
 #[derive(Default)]
 pub(super) struct BlobIndex {
     records: BTreeMap<BlobKey, BlobLocation>,
-    /// The usage of each blob file, by its number.
+    /// The length and the live bytes of each blob file, by its number.
     files: BTreeMap<u32, FileUsage>,
     /// The stored bodies that a read has failed on.
     damaged: BTreeSet<BlobKey>,
@@ -93,7 +93,7 @@ impl BlobIndex {
         self.records.get(key).copied()
     }
 
-    /// The usage of each blob file, by its number.
+    /// The length and the live bytes of each blob file, by its number.
     pub(super) fn files(&self) -> &BTreeMap<u32, FileUsage> {
         &self.files
     }

@@ -1,8 +1,9 @@
-//! Reads what is left in a store that a start refuses, or in which a read has found damage.
+//! Reads what is left in a store that is too damaged to be opened normally, or in which a read has
+//! found damage.
 //!
-//! RocksDB gets only the tables, in a [view](super::view). [Recovery](super::recovery) then adds
-//! every write that is left in the write-ahead log or in a journal, also behind a gap. So damage in
-//! one kind of file never hides another.
+//! RocksDB opens only the SST tables, in a temporary directory: a [view](super::view).
+//! [Recovery](super::recovery) then adds every write that is left in the write-ahead log or in a
+//! journal, also behind a gap. So damage in one kind of file never hides another kind.
 //!
 //! RocksDB refuses a whole block of a table for one flipped bit. Each record has a checksum of its
 //! own, so the block's other records are read without RocksDB's check. Such a read proves only what
@@ -38,15 +39,19 @@ use super::{RocksStore, Sizes, keys, manifest};
 /// all writes.
 pub struct DamagedStore {
     store: RocksStore,
+    /// Whether synced writes may be missing without a trace.
     has_forgotten: bool,
     unreadable: UnreadablePolicy,
-    /// Made when the first record is needed that RocksDB cannot supply.
+    /// An index of the SST tables that is built without RocksDB, when a record is first needed that
+    /// RocksDB cannot supply.
     scan: OnceLock<TableScan>,
-    /// Where `store` has its database. It is deleted after that is closed.
+    /// The temporary directory with the database of `store`. It is deleted after the database is
+    /// closed.
     _view: View,
 }
 
-/// The tables of a store, open in a view, and the writes that they lack.
+/// The SST tables of a damaged store, opened in a temporary directory, and the recovered writes
+/// that they lack.
 struct OpenedTables {
     db: DB,
     recovery: Recovery,
@@ -61,12 +66,12 @@ struct RescuedRecord {
 }
 
 impl DamagedStore {
-    /// Opens the damaged store in `path` for reading. `unreadable` says whether what the device
-    /// cannot read is given up.
+    /// Opens the damaged store in `path` for reading. `unreadable` says whether data that the
+    /// device cannot read causes an error, or counts as lost.
     ///
     /// # Errors
-    /// Those of [`RocksStore::open`], such as an unusable directory or another node's identity.
-    /// [`Error::Damaged`] means that nothing at all can be read.
+    /// The errors of [`RocksStore::open`], such as an unusable directory or another node's
+    /// identity. [`Error::Damaged`] means that nothing at all can be read.
     pub fn open(
         path: &Path,
         identity: &Identity,
@@ -106,8 +111,8 @@ impl DamagedStore {
         self.has_forgotten
     }
 
-    /// The path of the blob file and the location of the record with this key, if it is intact and
-    /// its payload consists of `pieces`.
+    /// Finds the record with this key in a blob file, and returns the file's path and the record's
+    /// location. `None` unless the record is intact and its payload consists of `pieces`.
     pub(super) fn find_record(
         &self,
         key: &[u8],
@@ -176,8 +181,8 @@ impl DamagedStore {
         Some(payload.into_owned())
     }
 
-    /// Turns an error into [`Error::Damaged`] if it shows damage, or if an operator has given up
-    /// what the device cannot read.
+    /// Turns an error into [`Error::Damaged`] if it shows damage, or if an operator has accepted
+    /// the loss of what the device cannot read.
     fn classify_error(&self, error: Error) -> Error {
         if counts_as_damage(&error, self.unreadable) {
             damage_error(self.store.path(), error)
@@ -186,8 +191,8 @@ impl DamagedStore {
         }
     }
 
-    /// Returns the `result` of a normal read. If that has found damage, returns what `rescue` finds
-    /// instead, and the damage only if that is nothing.
+    /// Returns the `result` of a normal read, unless that read has found damage. Then returns what
+    /// `rescue` finds, or the damage error if it finds nothing.
     fn or_rescue<T>(
         &self,
         result: Result<T, Error>,
@@ -201,9 +206,9 @@ impl DamagedStore {
         }
     }
 
-    /// Returns the `result` of a normal read of a record that may be absent. If that has found
-    /// damage, returns the record that `rescue` finds, or else the damage: a rescue can never prove
-    /// that a record is absent.
+    /// Returns the `result` of a normal read of a record that may be absent. If that read has found
+    /// damage, returns the record that `rescue` finds, or else the damage error: a rescue can never
+    /// prove that a record is absent.
     fn or_rescue_present<T>(
         &self,
         result: Result<Option<T>, Error>,
@@ -212,8 +217,8 @@ impl DamagedStore {
         self.or_rescue(result, || rescue().map(Some))
     }
 
-    /// The groups that either list of the replica states has before its first unreadable part.
-    /// `None` if there are none.
+    /// Lists the groups that have a replica state in either column family, without RocksDB's
+    /// checksums. Each family is read up to its first unreadable part. `None` if no group is found.
     fn unverified_groups(&self) -> Option<Vec<GroupId>> {
         let lists = [
             (self.store.entries_family(), keys::state_copies()),
@@ -221,7 +226,8 @@ impl DamagedStore {
         ];
         let mut groups = BTreeSet::new();
         for (family, bounds) in lists {
-            // The groups before an error count too. The state of a garbled id fails its checksum.
+            // The groups that were found before an error count too. A garbled group id does no
+            // harm: reading its state fails the checksum.
             let _ = self
                 .store
                 .read_groups(family, bounds, ReadMode::Unverified, &mut groups);
@@ -258,7 +264,9 @@ impl DamagedStore {
 }
 
 impl OpenedTables {
-    /// Opens the tables of the store in `path` with the most trusting view that RocksDB accepts.
+    /// Opens the tables of the store in `path`, relying on its manifest as far as possible: first
+    /// with all of RocksDB's checks, then tolerating missing tables, and last with a manifest that
+    /// is rebuilt from the tables.
     fn with_most_trust(path: &Path, unreadable: UnreadablePolicy) -> Result<Self, Error> {
         if let Err(error) = manifest::restore_current(path) {
             tracing::warn!(%error, "the name of the store's manifest cannot be restored");
@@ -281,7 +289,8 @@ impl OpenedTables {
         Self::open(path, Trust::Tables, unreadable)
     }
 
-    /// Opens the tables in a view with this `trust`, and finds the writes that they lack.
+    /// Opens the store's tables in a temporary directory, and finds the writes that they lack.
+    /// `trust` says how far the store's manifest is relied on.
     fn open(path: &Path, trust: Trust, unreadable: UnreadablePolicy) -> Result<Self, Error> {
         let view = View::new(path, trust).map_err(|error| view_error(path, error))?;
         let mut tables = Tables::read(path, view.path(), view.options(), unreadable)?;
@@ -306,7 +315,8 @@ impl OpenedTables {
     }
 }
 
-/// Whether `error` shows damage, or is any error while an operator has given up what is unreadable.
+/// Whether `error` counts as damage: it shows corrupt or missing data, or an operator has accepted
+/// the loss of whatever cannot be read.
 fn counts_as_damage(error: &Error, unreadable: UnreadablePolicy) -> bool {
     error.is_damage() || unreadable == UnreadablePolicy::TreatAsDamage
 }
@@ -320,8 +330,8 @@ fn view_error(path: &Path, error: io::Error) -> Error {
     }
 }
 
-/// Whether one of the two lists of the replicas is intact. Otherwise a replica may be missing from
-/// both.
+/// Whether at least one column family can list all its replica states. Otherwise a replica may be
+/// missing from both lists.
 fn can_list_replicas(store: &RocksStore) -> bool {
     if store.groups().is_ok() {
         return true;
@@ -343,7 +353,8 @@ impl LogStore for DamagedStore {
             match self.store.read_state_copy(group, ReadMode::Latest) {
                 // The intact copy also proves that there is no state.
                 Ok(copy) => Some(copy),
-                // An old state only does no harm if the replica loses its vote anyway.
+                // The state may be outdated. That is only harmless if the store may have lost
+                // writes, because its replicas then do not vote until they have caught up.
                 Err(_) if self.has_forgotten => self.unverified_state(group).map(Some),
                 Err(_) => None,
             }

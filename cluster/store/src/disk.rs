@@ -1,5 +1,6 @@
-//! RocksDB and the blob files together, which the store and its upkeep change through one
-//! [`Commit`] at a time.
+//! RocksDB and the blob files together. The log writer and *upkeep*, the background thread that
+//! reclaims disk space, change them through one atomic [`Commit`] at a time. The *journal* makes
+//! commits durable, and the *blob index* is the in-memory map of the records in blob files.
 //!
 //! Invariants:
 //! - The journal's lock is held for the whole of a commit, so commits are serialized.
@@ -27,14 +28,16 @@ use super::{entries_family, keys, replicas_family, shows_damage};
 /// which readers and the writer may have to wait.
 pub(super) const RECORDS_PER_LOCK: usize = 4_096;
 
-/// All that a store has on the disk, shared between its readers, its writer and its upkeep.
+/// A store's database and blob files, shared between its readers, its writer and the thread that
+/// reclaims disk space.
 pub(super) struct Disk {
     pub(super) db: DB,
     pub(super) files: BlobFiles,
     /// The writer begins a new blob file once one has this length, in bytes.
     pub(super) file_len: u64,
     blob_index: Mutex<BlobIndex>,
-    /// Locked for the whole of a commit. `None` in a store that is only read.
+    /// Numbers the writes and makes them durable. Locked for the whole of a commit. `None` in a
+    /// store that is only read.
     pub(super) journal: Mutex<Option<Journal>>,
     /// The error of the first failed write. The log's contents are unknown from then on.
     first_failure: OnceLock<Error>,
@@ -104,15 +107,15 @@ impl Disk {
         })
     }
 
-    /// Completes the blob file that the writer appends to. Its next records go to a new one.
+    /// Closes the blob file that the writer appends to. The writer's next records go to a new file.
     pub(super) fn rotate_blob_file(&self, journal: &mut Journal) {
         self.blob_index()
             .complete_file(journal.active_file(), journal.active_file_len());
         journal.switch_to_next_file();
     }
 
-    /// Syncs RocksDB's write-ahead log, after which no earlier commit needs its journal. Further
-    /// commits go on meanwhile.
+    /// Syncs RocksDB's write-ahead log, so that recovery no longer needs the journal copy of any
+    /// earlier commit. Does not block further commits.
     pub(super) fn sync_wal(&self) -> Result<(), Error> {
         self.db
             .flush_wal(true)
@@ -182,8 +185,8 @@ impl Commit<'_> {
         self.disk.blob_index().insert(key, location);
     }
 
-    /// Gives a record that upkeep has copied its new location, unless it was removed or replaced
-    /// meanwhile.
+    /// Points `key` to the copy of its record that garbage collection has made at `to`. Does
+    /// nothing if the record is no longer at `from`, because it was removed or replaced meanwhile.
     pub(super) fn relocate(&mut self, key: BlobKey, from: BlobLocation, to: BlobLocation) {
         assert_eq!(from.len, to.len, "a copy is as long as its original");
         if self.disk.blob_index().get(&key) != Some(from) {
@@ -240,7 +243,8 @@ impl Commit<'_> {
         Ok(number)
     }
 
-    /// Syncs the commit's records and its journal as needed, and only then gives RocksDB the batch.
+    /// Carries out the commit: syncs its blob records and its journal as needed, and only then
+    /// writes the batch to RocksDB. Begins a new blob file if the present one is full.
     fn write(self, sync: bool) -> io::Result<()> {
         let Self {
             mut batch,

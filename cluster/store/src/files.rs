@@ -11,7 +11,7 @@
 //! A value has the same checksum and parity as [those in RocksDB](crate::keys).
 //!
 //! The writer appends to the files with even numbers, which are also its [journal](crate::journal).
-//! Upkeep and rebuilds make those with odd numbers.
+//! Garbage collection and rebuilds make those with odd numbers.
 //!
 //! A *guard* tells what is left of a damaged payload: it has a checksum for each block, and a spare
 //! copy of the bytes that are needed to make sense of the rest. There is one at each end, so a run
@@ -33,14 +33,15 @@ use warren_host::files::{evict, read_cached};
 use super::keys::{self, CRC_LEN, Protection};
 use super::parity;
 
-/// The beginning of a blob file's name. It makes RocksDB ignore the file.
+/// The prefix of a blob file's name. RocksDB ignores files with this prefix.
 const PREFIX: &str = "bodies-";
 pub(super) const SUFFIX: &str = ".blob";
 /// The length of a record's `key_len` and `value_len`, which precede its key.
 pub(super) const HEADER_LEN: usize = 5;
-/// A guard has one checksum for each this many bytes of the payload.
+/// A blob record's payload is checksummed in blocks of this many bytes, so that damage can be
+/// located.
 const BLOCK_LEN: usize = 1 << 10;
-/// The unit in which a device fails to read.
+/// The unit in which a device fails to read, in bytes.
 pub(super) const PAGE_LEN: u32 = 4 << 10;
 /// The number of the writer's latest files that stay open and in the page cache. Older ones are
 /// read much later or never: they would displace other data, and touching a page for the first time
@@ -129,8 +130,9 @@ impl BlobFiles {
         File::open(&self.directory)?.sync_all()
     }
 
-    /// Opens the writer's next file, which exists and is empty, and keeps it open for readers. The
-    /// oldest such file is dropped from the page cache.
+    /// Opens the writer's next blob file, which exists and is empty, and keeps it open for readers.
+    /// If too many files are then kept open, the oldest is released and dropped from the page
+    /// cache.
     pub(super) fn open_for_appending(&self, number: u32) -> io::Result<Arc<File>> {
         let path = self.path(number);
         let file = match File::options().read(true).append(true).open(&path) {
@@ -218,8 +220,8 @@ impl BlobFiles {
         fs::remove_file(self.path(number))
     }
 
-    /// The number of deletions that have begun. If it is the same before and after a read, no
-    /// deletion has begun during the read.
+    /// The number of blob file deletions that have begun. If it is the same before and after a
+    /// read, no deletion has begun during the read.
     pub(super) fn deletion_count(&self) -> u64 {
         self.deletion_count.load(Ordering::SeqCst)
     }
@@ -259,10 +261,11 @@ impl<W: Write> Appender<W> {
         self.file_len
     }
 
-    /// Appends a record whose payload consists of `pieces`, with `spare` in its guards.
+    /// Appends a record whose payload consists of `pieces`. The bytes `spare`, which are needed to
+    /// interpret a damaged payload, are stored twice, in the guards before and after it.
     ///
-    /// If the payload has `holes`, the record and the blocks in those get wrong checksums, as if
-    /// they had been damaged here.
+    /// `holes` are ranges of the payload that are known to be wrong. If there are any, the record
+    /// and the blocks that they touch get wrong checksums, so that a read finds the same damage.
     pub(super) fn append(
         &mut self,
         key: &[u8],
@@ -339,14 +342,15 @@ pub(super) fn split_record(
     Some((key, value))
 }
 
-/// One of the two guards of a value.
+/// One of the two guards of a blob value: the copies of its block checksums before and after the
+/// payload.
 #[derive(Clone, Copy)]
 enum GuardSide {
     Front,
     Back,
 }
 
-/// The payload of a value, and one of its guards.
+/// The payload of a blob value, and one of the two guards that hold its block checksums.
 struct GuardedPayload<'a> {
     guard: &'a [u8],
     payload: &'a [u8],
@@ -385,7 +389,8 @@ pub(super) struct InspectedPayload {
     pub(super) payload: Bytes,
     /// One byte for each byte of the payload: [`DAMAGED`] or [`INTACT`].
     pub(super) damage_map: Bytes,
-    /// The spare bytes from an intact guard; `None` if the whole value is intact.
+    /// The spare bytes from an intact guard: for an entry, a copy of its header and of its data
+    /// without the message bodies. `None` if the whole value is intact.
     pub(super) spare: Option<Bytes>,
 }
 
@@ -400,13 +405,15 @@ impl InspectedPayload {
     }
 }
 
-/// Finds out which blocks of a corrupt value are intact. `None` if both guards are damaged.
+/// Finds out which blocks of a corrupt value are intact. `None` if both guards, which hold the
+/// block checksums, are damaged.
 pub(super) fn inspect_corrupt_value(key: &[u8], value: &Bytes) -> Option<InspectedPayload> {
     inspect_with_guard(key, value, GuardSide::Front)
         .or_else(|| inspect_with_guard(key, value, GuardSide::Back))
 }
 
-/// Checks a value's blocks against the guard on one `side`. `None` if that guard is damaged.
+/// Checks a value's blocks against the checksums in the guard on one `side` of its payload. `None`
+/// if that guard is damaged.
 fn inspect_with_guard(key: &[u8], value: &Bytes, side: GuardSide) -> Option<InspectedPayload> {
     let GuardedPayload { mut guard, payload } = split_value(value, side)?;
     let guard_crc = guard.try_get_u32_le().ok()?;

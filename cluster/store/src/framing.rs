@@ -19,7 +19,8 @@ pub(super) struct Record<'a> {
     pub(super) end: usize,
 }
 
-/// The offset of the record that follows one that ends at `end`.
+/// The offset at which the next record starts, if the previous one ends at `end`. Skips the padding
+/// at the end of a block.
 pub(super) fn start_after(end: usize) -> usize {
     let next_block = block_end(end);
     if next_block - end < HEADER_LEN {

@@ -7,14 +7,14 @@
 //! ```
 //!
 //! The *ring* is a file that is overwritten in place. Its sync needs no change of the file system's
-//! own data, which saves requests to the disk.
+//! metadata, which saves requests to the disk.
 //!
-//! A *journal* is a record with copies of all batches since the last sync.
+//! A *journal* is a record with copies of all RocksDB batches since the last sync.
 //! [Recovery](crate::recovery) replays those that RocksDB lacks. Its key is the store's id, by
 //! which it is also found behind damage, and its payload is `first_number:u64 (len:u32 batch)*`.
 //!
 //! Invariants, on which recovery relies:
-//! - Each batch has a [`Mark`] with the next number.
+//! - Each batch has a [`Mark`]: a record with the write's number, which is the next in sequence.
 //! - A write that is reported as synced is in a synced journal or in the synced part of the
 //!   write-ahead log, as are all writes before it.
 //! - RocksDB only gets the location of a record that is synced.
@@ -37,37 +37,43 @@ use super::{entries_family, keys, replicas_family};
 /// The name of the file with the number of the last synced write: `number:u64 complement:u64`,
 /// little-endian. The file itself is never synced, so it can lag after a power cut.
 pub(super) const SYNCED: &str = "SYNCED";
-/// The name of the ring, which has records as a blob file does.
+/// The name of the ring: the file, overwritten in place, in which small writes are synced. Its
+/// records have the format of those in a blob file.
 pub(super) const RING: &str = "JOURNAL";
-/// The longest journal that goes into the ring. Writing a longer one twice would cost more than the
-/// cheaper sync saves.
+/// The longest journal, in bytes, that goes into the ring file. Writing a longer one both there and
+/// to the write-ahead log would cost more than the ring's cheaper sync saves.
 const RING_JOURNAL_LEN_MAX: usize = 64 << 10;
-/// The longest journal that is written at all. A longer one would take about as long as a sync of
-/// the write-ahead log, which is then made instead.
+/// The longest journal, in bytes, that is written at all. A longer one would take about as long as
+/// a sync of the write-ahead log, so the log is synced instead.
 const JOURNAL_LEN_MAX: usize = 1 << 20;
 /// The writer creates this many blob files at a time, with one sync of the directory.
 const FILES_AHEAD: u32 = 8;
-/// The distance between the numbers of two successive files: the writer's are even, others odd.
+/// The distance between the numbers of two successive blob files of one kind. The writer's files
+/// have even numbers; those of garbage collection and rebuilds have odd ones.
 const FILE_NUMBER_STEP: u32 = 2;
 
-/// The state of the store's writer: it numbers the writes, and keeps what the next journal needs.
+/// Numbers the store's writes and makes them durable. It keeps the batches since the last sync, and
+/// syncs a copy of them (a journal record) in the active blob file or in the ring file.
 pub(super) struct Journal {
-    /// The mark of the next write. Its `file` is even, and its `offset` is that file's length.
+    /// The number and the position in the blob files of the next write. Its `file` is even, and its
+    /// `offset` is that file's length.
     next_mark: Mark,
     /// The blob file that `next_mark` names, once it has records.
     open_file: Option<Arc<File>>,
     /// The writer's files with numbers below this one are durably created.
     created_end: u32,
-    /// The odd number that the next file of upkeep or of a rebuild gets.
+    /// The odd number for the next blob file that garbage collection or a rebuild adds.
     next_odd_number: u32,
     /// The batches since the last sync, encoded as in a journal. `None` if the next sync must be
     /// one of the write-ahead log.
     unsynced_batches: Option<Vec<u8>>,
     /// The file [`SYNCED`].
     synced_file: File,
+    /// The file in which writes without blob records are synced. It is overwritten in place.
     ring: File,
     ring_len: u64,
-    /// The ring may be overwritten from here to its end.
+    /// Where the next journal is written in the ring file. Everything from here to its end may be
+    /// overwritten.
     ring_offset: u64,
 }
 
@@ -76,7 +82,8 @@ pub(super) struct Journal {
 pub(super) enum Durability {
     /// The write is not durable, and nobody has asked for a sync.
     Unsynced,
-    /// A journal has made the write durable.
+    /// A synced copy of the write's batch, in a blob file or in the ring file, has made the write
+    /// durable.
     Journaled,
     /// The write is durable once the write-ahead log is synced with it.
     NeedsWalSync,
@@ -120,7 +127,7 @@ impl Journal {
         })
     }
 
-    /// Allocates the number for a blob file that upkeep or a rebuild adds.
+    /// Allocates the number for a blob file that garbage collection or a rebuild adds.
     pub(super) fn take_odd_number(&mut self) -> u32 {
         let number = self.next_odd_number;
         assert!(
@@ -214,7 +221,9 @@ impl Journal {
         }
     }
 
-    /// Appends the journal, if there is one, to `records`, and makes both durable.
+    /// Appends a journal of the unsynced batches to the blob file behind `records`, and syncs that
+    /// file. If the batches were not kept, syncs only the records, and asks for a sync of the
+    /// write-ahead log.
     fn sync_blob_file(&mut self, mut records: Appender<Arc<File>>) -> io::Result<Durability> {
         assert!(
             records.file_len() > self.next_mark.offset,
@@ -243,7 +252,8 @@ impl Journal {
         Ok(durability)
     }
 
-    /// Makes the journal durable in the ring, if there is one and it fits.
+    /// Writes a journal of the unsynced batches to the ring file, and syncs it. If the batches were
+    /// not kept or do not fit, asks for a sync of the write-ahead log instead.
     fn sync_ring(&mut self) -> io::Result<Durability> {
         assert!(
             self.ring_offset <= self.ring_len,
@@ -277,7 +287,8 @@ impl Journal {
         append(out, &self.next_mark.store_id, first_unsynced, batches)
     }
 
-    /// Records that all writes so far are durable, and begins the next journal.
+    /// Records that all writes so far are durable, in memory and in the file `SYNCED`, and starts
+    /// collecting batches for the next journal.
     pub(super) fn note_synced(&mut self) {
         let last_write = self.next_mark.number - 1;
         assert!(
@@ -319,7 +330,7 @@ pub(super) fn next_file_after(file: u32) -> u32 {
     (file + 1).next_multiple_of(FILE_NUMBER_STEP)
 }
 
-/// Adds `batch` to the `batches` of a journal.
+/// Appends `batch`, with a length prefix, to the encoded `batches` of a journal.
 pub(super) fn put_batch(batches: &mut Vec<u8>, batch: &[u8]) {
     batches.put_u32_le(
         u32::try_from(batch.len()).expect("RocksDB's batches are far shorter than 4 GiB"),

@@ -22,10 +22,11 @@
 //! location = file:u32 offset:u32 len:u32
 //! ```
 //!
-//! A location names a record in a [blob file](crate::files), and a [mark](crate::mark) describes
-//! the last write. An entry's data lacks the [shared bodies](warren_cluster::log::bodies) that it
-//! refers to. Each reference is also a key with tag 05, so that a starting node finds them without
-//! reading the entries.
+//! A location names a record in a [blob file](crate::files), and a [mark](crate::mark) holds the
+//! number of the last write. An entry's data lacks the [shared bodies](warren_cluster::log::bodies)
+//! that it refers to. Each reference is also a *holder* key with tag 05, so that a starting node
+//! finds the references without reading the entries. A *chunk* is a part of a snapshot. A
+//! *generation* is one copy of a group's log: each snapshot from a leader starts a new one.
 //!
 //! Integers in values are little-endian. The CRC-32 covers the key and the rest of the value, so it
 //! detects a value under the wrong key as well as a flipped bit. Every value ends with
@@ -47,7 +48,7 @@ pub(crate) const REPLICAS: &str = "default";
 
 /// The length of an entry's key, in bytes.
 pub(crate) const ENTRY_KEY_LEN: usize = 20;
-/// The length of a chunk's key, in bytes.
+/// The length of a snapshot chunk's key, in bytes.
 const CHUNK_KEY_LEN: usize = 25;
 const STATE_KEY_LEN: usize = TAG_LEN + size_of::<GroupId>();
 /// The length of the tag that tells the kinds of keys apart. Only an entry's key has none.
@@ -59,8 +60,8 @@ const REFERENCE_LEN: usize = size_of::<u32>() + size_of::<BodyKey>();
 /// The length of a body's key, in bytes.
 pub(crate) const BODY_KEY_LEN: usize = AFTER_ENTRIES.len() + TAG_LEN + size_of::<BodyKey>();
 
-/// The prefix of all other keys of the entries' family. It sorts after every entry's key, and after
-/// the end of every range of entries.
+/// The prefix of each key in the entries' column family that is not a log entry's. It sorts after
+/// every entry's key, and after the end of every range of entries.
 const AFTER_ENTRIES: [u8; 2 * ENTRY_KEY_LEN] = [u8::MAX; 2 * ENTRY_KEY_LEN];
 const TAG_STATE: u8 = 2;
 const TAG_CHUNK: u8 = 3;
@@ -68,7 +69,7 @@ const TAG_BODY: u8 = 4;
 const TAG_HOLDER: u8 = 5;
 const TAG_LOCATION: u8 = 6;
 
-/// Key of the last write's mark.
+/// Key of the record that holds the number of the last write (its mark).
 pub(crate) const MARK: [u8; 1] = [0];
 /// Key of the store's own identity.
 pub(crate) const IDENTITY: [u8; 1] = [1];
@@ -137,8 +138,8 @@ pub(crate) fn state(group: GroupId) -> [u8; STATE_KEY_LEN] {
     key
 }
 
-/// The key in the entries' family for the second copy of a state or of the mark, given the `key` of
-/// the first copy.
+/// The key in the entries' column family for the second copy of a replica state or of the last
+/// write's mark, given the `key` of the first copy.
 pub(crate) fn second_copy(key: &[u8]) -> Vec<u8> {
     [&AFTER_ENTRIES, key].concat()
 }
@@ -159,7 +160,8 @@ pub(crate) fn holder(holder: EntryId, body: &BodyKey) -> Vec<u8> {
     [&AFTER_ENTRIES[..], &[TAG_HOLDER], &entry_key, body].concat()
 }
 
-/// The key range of all holders. They are the last keys of their family.
+/// The key range of all records which say that an entry refers to a shared body. They are the last
+/// keys of their column family.
 pub(crate) fn holders() -> Range<Vec<u8>> {
     prefix_range([&AFTER_ENTRIES[..], &[TAG_HOLDER]].concat())
 }
@@ -177,8 +179,8 @@ pub(crate) fn split_holder(key: &[u8]) -> Option<(EntryId, BodyKey)> {
     Some((holder, body.try_into().ok()?))
 }
 
-/// The key in the replicas' family for the second copy of the location that the entries' family has
-/// under `key`.
+/// The key in the replicas' column family for the second copy of a blob location. `key` is the key
+/// of the first copy, in the entries' family.
 pub(crate) fn location_copy(key: &[u8]) -> Vec<u8> {
     [&[TAG_LOCATION], key].concat()
 }
@@ -220,24 +222,25 @@ pub(crate) fn snapshot_chunks(
     prefix_range(prefix)
 }
 
-/// The key range of a generation's chunks.
+/// The key range of a generation's snapshot chunks.
 pub(crate) fn generation_chunks(group: GroupId, generation: u32) -> Range<Vec<u8>> {
     prefix_range(generation_prefix(&[TAG_CHUNK], group, generation))
 }
 
-/// The key range of a group's chunks.
+/// The key range of a group's snapshot chunks.
 pub(crate) fn group_chunks(group: GroupId) -> Range<Vec<u8>> {
     let mut prefix = vec![TAG_CHUNK];
     prefix.put_u64(group);
     prefix_range(prefix)
 }
 
-/// The key range of all groups' chunks.
+/// The key range of all groups' snapshot chunks.
 pub(crate) fn all_chunks() -> Range<Vec<u8>> {
     group_chunks(0).start..group_chunks(GroupId::MAX).end
 }
 
-/// The beginning of the keys of a generation's entries or chunks, with room for the whole key.
+/// The common prefix of the keys of a generation's entries or snapshot chunks, with capacity for a
+/// whole key.
 fn generation_prefix(tag: &[u8], group: GroupId, generation: u32) -> Vec<u8> {
     let mut prefix = Vec::with_capacity(CHUNK_KEY_LEN);
     prefix.put_slice(tag);
@@ -275,7 +278,8 @@ pub(crate) fn total_len(pieces: &[&[u8]]) -> usize {
     pieces.iter().map(|piece| piece.len()).sum()
 }
 
-/// Encodes what precedes the data in an entry's payload: its term, its kind and its references.
+/// Encodes what precedes the data in an entry's payload: its term, its kind and its references to
+/// shared bodies.
 pub(crate) fn entry_header(entry: &LogEntry, references: &[Reference]) -> Vec<u8> {
     let mut out = Vec::with_capacity(ENTRY_HEADER_LEN + REFERENCE_LEN * references.len());
     out.put_u64_le(entry.term);
@@ -330,7 +334,7 @@ impl Protection {
         }
     }
 
-    /// The pieces of the whole value, given the `pieces` of its payload.
+    /// Returns the pieces of the whole value: the checksum, the payload's `pieces`, and the parity.
     pub(crate) fn surround<'a>(&'a self, pieces: &[&'a [u8]]) -> Vec<&'a [u8]> {
         [&[self.crc.as_slice()], pieces, &[self.parity.as_slice()]].concat()
     }
@@ -357,7 +361,8 @@ pub(crate) fn is_intact_or_correctable(key: &[u8], value: &[u8]) -> bool {
     decode_record(key, value).is_some() || correct_record(key, value).is_some()
 }
 
-/// Returns a corrupt value as it was written; `None` if the damage is too large to correct.
+/// Corrects a corrupt value by its checksum and parity, and returns it as it was written; `None` if
+/// the damage is too large to correct.
 pub(crate) fn correct_record(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     let mut value = value.to_vec();
     let (stored_crc, payload_and_parity) = value.split_first_chunk_mut()?;

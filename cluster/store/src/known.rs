@@ -1,7 +1,9 @@
-//! Tells without a read that the store has nothing of a group, so that opening a new replica waits
-//! for no disk.
+//! Tells without a read that the store has no record of a Raft group, so that opening a new replica
+//! does not wait for the disk.
 //!
-//! New groups have higher ids than older ones. For any other id the answer is "perhaps".
+//! New groups have higher ids than older ones. So a group is certainly absent if its id is above
+//! all that were stored at the start, and it has not been written since. Any other group may be
+//! stored.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,14 @@
-//! The [`LogStore`] on RocksDB. No other crate uses RocksDB, and only the program uses this crate,
-//! so the others are compiled while RocksDB is.
+//! The [`LogStore`] on RocksDB. No other crate uses RocksDB, and only the broker's executable uses
+//! this crate, so the other crates can be compiled in parallel with RocksDB.
 //!
-//! Entries are written once and removed once, usually soon after, so they have their own column
+//! Log entries are written once and removed once, usually soon after, so they have their own column
 //! family. A single delete and its put cancel out in the first flush or compaction that sees both.
 //! For a large entry or a shared body, RocksDB only has its location in one of the store's own blob
 //! files, so those bytes are written once.
+//!
+//! A *group* is a Raft group. A *shared body* is a large message body that is stored once for all
+//! the entries that contain it, which are its *holders*. *Upkeep* is the background thread that
+//! reclaims disk space.
 //!
 //! | to change | see |
 //! |---|---|
@@ -71,22 +75,27 @@ mod scan;
 mod upkeep;
 mod view;
 
-/// The number of the layout of keys and records. Every open records it, so a build with another
-/// layout may only record that once its cluster has switched to a new
-/// [format version](warren_cluster::version).
+/// The version number of the layout of keys and records. Opening a store writes this number into
+/// it, so a build with another layout may only write its own number once its cluster has switched
+/// to a new [format version](warren_cluster::version).
 const FORMAT: u32 = 22;
 
-/// The logs of all groups of a node, in RocksDB and blob files in a directory of their own.
+/// Stores the logs of all Raft groups of a node, in RocksDB and blob files in a directory of their
+/// own.
 pub struct RocksStore {
     /// The thread that reclaims disk space. It stops before the database is closed.
     upkeep: Upkeep,
     disk: Arc<Disk>,
-    /// Finds the shared bodies in new entries. Without it, entries are stored whole.
+    /// Finds the message bodies in new entries that other entries may share. If this is `None`,
+    /// entries are stored whole.
     find_bodies: Option<FindBodies>,
-    /// Which entries hold which shared bodies.
+    /// Which log entries refer to which shared bodies.
     holders: Mutex<Holders>,
+    /// During a rebuild: the damaged store that is being copied into this one.
     rebuild_source: Mutex<RebuildSource>,
+    /// Tells without a read that the store has no record of a group.
     known_groups: Mutex<KnownGroups>,
+    /// The size limit of one of RocksDB's memtables.
     memtable_bytes: usize,
     /// The open directory, whose lock keeps other processes out. It is closed after the database.
     _directory_lock: Option<File>,
@@ -107,7 +116,7 @@ impl RocksStore {
     /// 768 MiB its memtables are smaller, so more entries are flushed before they are removed.
     ///
     /// # Errors
-    /// Those of [`RocksStore::open`]: the directory is unusable, in use, damaged or not this
+    /// The errors of [`RocksStore::open`]: the directory is unusable, in use, damaged or not this
     /// node's.
     pub fn open_with_memory(
         path: impl AsRef<Path>,
@@ -141,7 +150,8 @@ impl RocksStore {
         self.rebuild_source.lock().store = Arc::downgrade(old);
     }
 
-    /// Wraps an open database. The result can be read, but has loaded nothing and refuses writes.
+    /// Wraps an open database. The returned store can be read, but has not loaded its in-memory
+    /// indexes, and refuses writes.
     fn new(path: &Path, db: DB, sizes: Sizes) -> Self {
         let disk = Arc::new(Disk::new(path, db, sizes.file));
         Self {
@@ -322,7 +332,8 @@ impl LogStore for RocksStore {
 
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
         if sync && self.rebuild_source.lock().has_links() {
-            // Earlier writes refer to linked files, whose names must be durable too.
+            // Earlier writes refer to blob files that were hard-linked from the damaged store, so
+            // those links must be durable too.
             self.disk
                 .between_commits(|_| self.disk.files.sync_directory())?;
         }
@@ -374,7 +385,8 @@ impl LogStore for RocksStore {
     }
 }
 
-/// The column family with the log entries, the shared bodies and their holders.
+/// The column family with the log entries, the shared bodies, and the records of which entry refers
+/// to which body.
 fn entries_family(db: &DB) -> &ColumnFamily {
     db.cf_handle(keys::ENTRIES)
         .expect("the store is opened with this family")

@@ -1,8 +1,8 @@
 //! Detects that RocksDB's manifest has lost its last records.
 //!
-//! RocksDB takes that for a write that a power cut has torn, and deletes the files that the lost
-//! records had added. So a file of ours says how long the manifest was when it was last known to be
-//! synced. If that file is old or invalid, the check is only weaker.
+//! RocksDB takes such a loss for a write that a power cut has torn, and deletes the files that the
+//! lost records had added. So a file of ours says how long the manifest was when it was last known
+//! to be synced. If that file is old or invalid, the check is only weaker.
 
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -12,8 +12,8 @@ use super::Error;
 use super::framing::{BLOCK_LEN, intact_len};
 use super::recovery::UnreadablePolicy;
 
-/// The name of our file in the store's directory. It holds a line with the manifest's name and
-/// length, twice.
+/// The name of the file in which the store records how long RocksDB's manifest was at its last
+/// sync. It holds a line with the manifest's name and length, twice.
 const LENGTH_SYNCED: &str = "LENGTH-SYNCED";
 /// The name of RocksDB's file with the manifest's name.
 pub(super) const CURRENT: &str = "CURRENT";
@@ -38,7 +38,8 @@ fn try_record_synced_len(directory: &Path) -> io::Result<()> {
     }
     manifest.sync_data()?;
 
-    // A record that is being written, or that has not fitted on the disk, may never be completed.
+    // Record the length only if the manifest ends with a whole record. One that is being written,
+    // or that has not fitted on the disk, may never be completed.
     let mut last_block = vec![0; len as usize % BLOCK_LEN];
     let last_block_start = len - last_block.len() as u64;
     manifest.read_exact_at(&mut last_block, last_block_start)?;
@@ -48,7 +49,8 @@ fn try_record_synced_len(directory: &Path) -> io::Result<()> {
     fs::write(directory.join(LENGTH_SYNCED), text)
 }
 
-/// Whether the manifest's intact records end before the recorded length.
+/// Whether RocksDB's manifest has lost synced records: its intact records end before the length
+/// that was recorded for it.
 pub(super) fn is_truncated(directory: &Path, unreadable: UnreadablePolicy) -> Result<bool, Error> {
     let recorded = unreadable.read_file(&directory.join(LENGTH_SYNCED))?;
     let Some((name, synced_len)) = decode_length(&recorded) else {

@@ -1,18 +1,20 @@
-//! The mark, which each write of the store contains: its number, and how far earlier writes were
-//! synced. [Recovery](crate::recovery) orders the writes by their marks, wherever it finds them.
+//! The *mark*: a small record that is part of each write to the store. It holds the write's
+//! sequence number, and the number of the last write that was synced before it.
+//! [Recovery](crate::recovery) orders the writes by their marks, wherever it finds them.
 
 use bytes::{Buf as _, BufMut as _};
 
 use super::keys;
 
-/// Identifies a store in its marks and journals. It is random, so that no client can forge either
-/// in a message.
+/// A store's random id, which is part of its marks and journals. Clients do not know it, so no
+/// message body can be mistaken for a mark or a journal.
 pub(super) type StoreId = [u8; 16];
 
-/// Describes one write of the store. Each batch puts its mark into both column families, so each
-/// family's tables tell how far they reach.
+/// The sequence number of one write to the store, with what recovery needs to know about that
+/// write. Each batch puts its mark into both column families, so each family's tables tell which
+/// write they end with.
 ///
-/// The default is the mark before the first write.
+/// The default value stands for the state before the first write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Mark {
     pub(super) store_id: StoreId,
@@ -20,9 +22,10 @@ pub(super) struct Mark {
     pub(super) number: u64,
     /// The number of the last write that was synced before this one began.
     pub(super) synced: u64,
-    /// The blob file in which the records of this write and of later ones begin.
+    /// The number of the blob file that the writer was appending to when this write began. The blob
+    /// records of this write and of later ones begin there.
     pub(super) file: u32,
-    /// The offset in `file` at which those records begin.
+    /// The offset in `file` at which the blob records of this write and of later ones begin.
     pub(super) offset: u32,
 }
 
@@ -30,7 +33,7 @@ impl Mark {
     /// The length of an encoded mark, without checksum and parity.
     const LEN: usize = 40;
 
-    /// Encodes the value that both families store, with its checksum.
+    /// Encodes the mark as the value that both column families store, with checksum and parity.
     pub(super) fn encode(&self) -> Vec<u8> {
         assert!(
             self.synced < self.number,
@@ -63,8 +66,9 @@ impl Mark {
     }
 }
 
-/// The last write that any intact mark in `bytes` reports as synced; 0 if there is none.
-/// This needs no structure in `bytes`, so it also finds the marks within a damaged record.
+/// Searches `bytes` for intact marks of this store, and returns the highest write number that any
+/// of them reports as synced; 0 if there is none. Tries every offset, so it also finds the marks
+/// within a damaged record.
 pub(super) fn last_synced_in(bytes: &[u8], store_id: &StoreId) -> u64 {
     let values = bytes.windows(keys::value_len(Mark::LEN));
     let of_this_store = values.filter(|value| value[keys::CRC_LEN..].starts_with(store_id));

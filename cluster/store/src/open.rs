@@ -7,8 +7,8 @@
 //! ─▶ load what is kept in memory ─▶ sync a first write
 //! ```
 //!
-//! A store that is refused stays as it was, so another build, or a rebuild, finds all that was
-//! there. [Recovery](crate::recovery) says why no synced write is lost.
+//! If a check fails, the store's files stay as they were, so another build, or a rebuild, finds all
+//! that was there. [Recovery](crate::recovery) says why no synced write is lost.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -31,11 +31,12 @@ use super::recovery::{LOG_SUFFIX, Recovery, State, Tables, UnreadablePolicy};
 use super::view::TABLE_SUFFIX;
 use super::{FORMAT, RocksStore, Sizes, keys, options};
 
-/// The journal's ring is this many times shorter than a blob file. When the ring is full, one sync
-/// of the write-ahead log has that much more to write.
+/// The ring file, in which small writes are synced, is this many times shorter than a blob file. A
+/// longer ring fills less often, but the sync of the write-ahead log that follows then has more to
+/// write.
 const RINGS_PER_BLOB_FILE: u64 = 8;
 
-/// What a directory holds that a store may be opened in.
+/// The acceptable contents of the directory in which a store is opened.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DirectoryContent {
     /// Nothing, or only what an interrupted first open has left.
@@ -44,7 +45,8 @@ enum DirectoryContent {
 }
 
 impl RocksStore {
-    /// Opens or creates the store in `path`, and recovers it. The upkeep thread is not started.
+    /// Opens or creates the store in `path`, and recovers it. Does not start the background thread
+    /// that reclaims disk space.
     pub(super) fn open_without_upkeep(
         path: &Path,
         identity: &Identity,
@@ -75,8 +77,8 @@ impl RocksStore {
         Ok(store)
     }
 
-    /// Gives RocksDB the writes that it lacks, and checks the result. Returns the last write,
-    /// unless the store is new.
+    /// Replays the recovered writes that RocksDB lacks, and checks the result. Returns the mark of
+    /// the last write; `None` if the store is new.
     fn replay(&self, recovery: &Recovery) -> Result<Option<Mark>, Error> {
         let db = &self.disk.db;
         recovery
@@ -112,7 +114,7 @@ impl RocksStore {
         Ok(true)
     }
 
-    /// Reads into memory which entries hold which shared bodies.
+    /// Reads into memory which entries refer to which shared bodies.
     fn load_holders(&self) -> Result<(), Error> {
         self.visit_records(
             self.entries_family(),
@@ -150,8 +152,10 @@ impl RocksStore {
         Ok(())
     }
 
+    /// Notes the highest stored group id, so that a lookup of a newer group needs no read.
     fn load_known_groups(&self) {
-        // Damage is reported to whoever needs the damaged record.
+        // After an error, any group may be stored. The damage is reported later, to whoever reads
+        // the damaged record.
         let highest_group = self.highest_group().unwrap_or(GroupId::MAX);
         *self.known_groups.lock() = KnownGroups::up_to(highest_group);
     }
@@ -181,8 +185,8 @@ impl RocksStore {
     }
 }
 
-/// Finds out what a start has to recover. Fails unless the store is new, or is this node's and has
-/// all that it has synced.
+/// Analyzes the store's files without changing its data, and returns what must be recovered. Fails
+/// unless the store is new, or belongs to this node and has all its synced writes.
 fn check_store(files: &BlobFiles, identity: &Identity) -> Result<Recovery, Error> {
     let path = &files.directory;
     let content = check_directory(path)?;
@@ -225,8 +229,8 @@ fn check_store(files: &BlobFiles, identity: &Identity) -> Result<Recovery, Error
     }
 }
 
-/// Checks the value `stored`, which holds the identity of the store in `path`. Fails unless it is
-/// intact, and names this build's format and the node `expected`.
+/// Checks `stored`, the identity record of the store in `path`. Fails unless the record is intact,
+/// and names this build's format and the node `expected`.
 pub(super) fn check_identity(path: &Path, stored: &[u8], expected: &Identity) -> Result<(), Error> {
     let corrupt = || damage_error(path, "its identity is corrupt");
     let mut record = keys::decode_record(&keys::IDENTITY, stored).ok_or_else(corrupt)?;
@@ -273,9 +277,9 @@ fn take_name(input: &mut &[u8]) -> Option<String> {
     String::from_utf8(name.to_vec()).ok()
 }
 
-/// Creates the directory if necessary, and locks it for as long as the result is open. RocksDB's
-/// own lock would come too late: the checks before it must not see another process change the
-/// files.
+/// Creates the directory if necessary, and locks it for as long as the returned file is open.
+/// RocksDB's own lock would come too late: no other process may change the files during the checks
+/// that precede RocksDB's open.
 fn lock_directory(path: &Path) -> Result<File, Error> {
     fs::create_dir_all(path).map_err(|error| unusable_error(path, &error))?;
     let directory = File::open(path).map_err(|error| unusable_error(path, &error))?;
@@ -286,7 +290,8 @@ fn lock_directory(path: &Path) -> Result<File, Error> {
     }
 }
 
-/// Checks the names of the files in the directory. Fails if they are not those of a store.
+/// Tells from the names of the files whether the directory holds a database. Fails if the files are
+/// not those of a store. Removes a `CURRENT` file that an interrupted first open has left.
 fn check_directory(path: &Path) -> Result<DirectoryContent, Error> {
     let names = file_names(path).map_err(|error| unusable_error(path, &error))?;
     let has_current = names.iter().any(|name| name == CURRENT);
@@ -304,7 +309,8 @@ fn check_directory(path: &Path) -> Result<DirectoryContent, Error> {
         return Err(foreign_error(path, format!("it holds {name}")));
     }
     if has_current {
-        // RocksDB refuses a database without a write-ahead log, so it begins anew.
+        // RocksDB refuses a database without a write-ahead log. Without `CURRENT`, it creates a new
+        // database instead.
         fs::remove_file(path.join(CURRENT)).map_err(|error| unusable_error(path, &error))?;
     }
     Ok(DirectoryContent::NoDatabase)

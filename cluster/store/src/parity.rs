@@ -16,7 +16,7 @@ const STRIPE_LEN_MIN: usize = 8;
 /// With this length, a run of damage as long as a sector of a disk (4 KiB) can be corrected.
 const STRIPE_LEN_MAX: usize = 8 << 10;
 
-/// The parity cannot tell how a damaged record was written.
+/// The error for a record whose damage is too large to correct from its parity.
 pub(crate) struct Uncorrectable;
 
 /// The length of a stripe, and so of the parity: 2 to 3 % of most records.

@@ -23,7 +23,8 @@ use super::files::{self, BlobLocation};
 use super::open::{damage_error, shows_damage};
 use super::{RocksStore, keys};
 
-/// What a read sees, and what it may do to get it.
+/// Which state of the database a read sees, and whether it waits for the disk and verifies
+/// RocksDB's checksums.
 #[derive(Clone, Copy)]
 pub(super) enum ReadMode<'a> {
     /// Sees the latest writes.
@@ -32,7 +33,7 @@ pub(super) enum ReadMode<'a> {
     AtSnapshot(&'a Snapshot<'a>),
     /// Sees the latest writes, but fails if it would have to wait for the disk.
     FromMemory,
-    /// RocksDB does not verify the checksums of its blocks, and so must not cache them.
+    /// Skips RocksDB's block checksums, to read from a damaged block. Such blocks are not cached.
     Unverified,
 }
 
@@ -92,7 +93,7 @@ impl RocksStore {
             let snapshot = self.disk.db.snapshot();
             let result = read(ReadMode::AtSnapshot(&snapshot));
 
-            // A snapshot does not keep upkeep from deleting a blob file.
+            // A snapshot does not keep garbage collection from deleting a blob file.
             let may_have_missed_file = matches!(result, Err(Error::Damaged { .. }))
                 && self.disk.files.deletion_count() != deletions_before;
             if !may_have_missed_file {
@@ -276,8 +277,8 @@ impl RocksStore {
         Some(Cow::Owned(payload))
     }
 
-    /// Replaces an entry's `damaged_value` in RocksDB, unless a commit has changed the entry since
-    /// it was read. Does nothing for other records than entries.
+    /// Replaces a log entry's `damaged_value` in RocksDB with `corrected_value`, unless a commit
+    /// has changed the entry since it was read. Does nothing for other records than entries.
     fn write_back_correction(
         &self,
         family: &ColumnFamily,
@@ -315,9 +316,9 @@ impl RocksStore {
         Some(corrected)
     }
 
-    /// Returns the payload of an entry or a body, given the payload that RocksDB has for it: that
-    /// is either the payload itself, or its location in a blob file. `None` if the record in the
-    /// blob file is corrupt.
+    /// Returns the payload of an entry or a shared body. `payload_or_location` is what RocksDB
+    /// stores for it: either the payload itself, or its location in a blob file, which is then read
+    /// and verified. `None` if the record in the blob file is corrupt.
     pub(super) fn load_payload(
         &self,
         key: &[u8],
@@ -367,8 +368,9 @@ impl RocksStore {
         })
     }
 
-    /// Verifies RocksDB's `value` for an entry or a body, and returns the payload of that record
-    /// from wherever it lies. `None` if it is corrupt.
+    /// Verifies RocksDB's `value` for an entry or a shared body, and returns the record's payload:
+    /// from the value itself, or from the blob file that the value points to. `None` if either is
+    /// corrupt.
     fn resolve_value(
         &self,
         key: &[u8],
@@ -382,7 +384,7 @@ impl RocksStore {
     }
 
     /// Reads a shared body; `None` if it is missing or corrupt. A body that cannot be read is
-    /// marked as damaged, so that its next holder writes it again.
+    /// marked as damaged, so that it is written again with the next entry that contains it.
     pub(super) fn read_body(
         &self,
         key: &BodyKey,
@@ -450,8 +452,8 @@ impl RocksStore {
         join_bodies(group, stripped, |key| self.read_body(key, mode)).map(Some)
     }
 
-    /// Reads the stored entries in `indexes`, ascending and up to `limit`, and returns what
-    /// `finish` makes of each.
+    /// Reads the stored entries in `indexes`, ascending and up to `limit`. Passes each, without its
+    /// shared bodies, to `finish`, and returns the results.
     pub(super) fn read_range<T>(
         &self,
         group: GroupId,
@@ -501,7 +503,7 @@ impl RocksStore {
     }
 }
 
-/// Makes an entry of `group` whole with the bodies that `read_body` returns.
+/// Puts the shared bodies, which `read_body` returns, back into a stripped entry of `group`.
 ///
 /// # Errors
 /// [`Error::Corrupt`] if a body is missing or does not fit, and the errors of `read_body`.

@@ -1,9 +1,14 @@
 //! Finds out which writes a store has after a crash or damage, and gives RocksDB exactly those.
 //!
-//! Each write has a [`Mark`] with its number, and can lie in three places: in the [`tables`], in
-//! the write-ahead log ([`wal`]), and in [`journals`]. Recovery reads all three itself. RocksDB's
-//! own replay is not trusted: it can skip writes in the middle of its log and go on with later
-//! ones, and an open for writing then destroys the evidence.
+//! Each write has a [`Mark`]: a small record with the write's sequence number, and with the number
+//! of the last write that was synced before it. A write can lie in three places: in RocksDB's SST
+//! [`tables`], in its write-ahead log ([`wal`]), and in [`journals`], which are the store's own
+//! synced copies of recent writes. A journal lies in a blob file or in the *ring*, a file that is
+//! overwritten in place. A *family* is one of the two column families.
+//!
+//! Recovery reads all three places itself. RocksDB's own replay is not trusted: it can skip writes
+//! in the middle of its log and go on with later ones, and an open for writing then destroys the
+//! evidence.
 //!
 //! ```text
 //!   1 ........ flushed ............ kept ................. last ... dropped
@@ -67,10 +72,12 @@ mod logged;
 mod tables;
 mod wal;
 
-/// What an analysis of a store's files has found. The analysis itself changes nothing.
+/// The result of analyzing a store's files before it is opened: which writes it has, and which of
+/// them must be replayed. The analysis itself changes nothing.
 pub(super) struct Recovery {
     pub(super) state: State,
-    /// The latest value of the store's identity, or why it cannot be read.
+    /// The latest stored identity record (format, cluster name and node name), or why it cannot be
+    /// read.
     pub(super) identity: Result<Option<Vec<u8>>, Error>,
     writes: Writes,
 }
@@ -89,9 +96,10 @@ pub(super) enum State {
 /// Why a store may lack writes that it had synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Loss {
-    /// The write `missing` is nowhere, although all writes up to `synced` were durable.
+    /// The write with the number `missing` is in no file, although all writes up to the number
+    /// `synced` were durable.
     Gap { missing: u64, synced: u64 },
-    /// There is no write-ahead log, so it is unknown how far that reached.
+    /// There is no write-ahead log, so it is unknown which writes followed those in the tables.
     NoLog,
     /// Neither the tables nor the write-ahead log tell whether the log begins where the tables end.
     UnknownStart,
@@ -100,27 +108,31 @@ pub(super) enum Loss {
 /// How a store treats data that the device fails to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnreadablePolicy {
-    /// The read fails: an error of the device says nothing about the data, and may pass.
+    /// The read fails: an I/O error says nothing about the data, and may be temporary.
     Fail,
-    /// The data counts as damaged, because an operator has given it up.
+    /// The unreadable data counts as damaged, because an operator has accepted its loss.
     TreatAsDamage,
 }
 
-/// The writes that the tables lack, in whole or in part.
+/// The writes that recovery has found and that RocksDB's SST tables lack, in whole or in part.
 #[derive(Default)]
 struct Writes {
+    /// The last write that each column family has flushed to its tables.
     flushed: Flushed,
-    /// Whether `flushed` is only a lower bound, because a family's mark is damaged.
+    /// Whether `flushed` is only a lower bound, because a column family's record of its last write
+    /// is damaged.
     is_flushed_assumed: bool,
-    /// The last write that RocksDB has on its own, once its log is cut.
+    /// The last write that RocksDB recovers by itself, from its tables and from its write-ahead log
+    /// up to `cut`.
     kept: Mark,
     /// Where the write-ahead log must be cut, so that RocksDB replays only what has been checked.
     cut: Option<Position>,
-    /// The last write that is known to be synced.
+    /// The number of the last write that is known to be synced.
     synced: u64,
     /// The best copy of each write, by its number.
     copies: BTreeMap<u64, WriteCopy>,
-    /// The last writes of the journals that were dropped as a torn tail.
+    /// The last write of each journal that was dropped as a torn tail: its blob records are
+    /// unreadable, and nothing shows that its sync completed.
     torn: Vec<Mark>,
 }
 
@@ -135,22 +147,26 @@ struct WriteCopy {
 enum CopySource {
     /// In a journal in this file.
     Journal(PathBuf),
+    /// In an intact batch of the write-ahead log.
     Wal,
-    /// In a batch of the write-ahead log whose checksum is wrong. Such a copy fills no gap.
+    /// In a batch of the write-ahead log whose checksum is wrong. A start never replays such a
+    /// copy, so the write still counts as missing.
     DamagedWal,
 }
 
-/// Whether the write-ahead log is known to begin where the tables end.
+/// Whether the write-ahead log is known to begin where the SST tables end.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WalStart {
-    /// A write that is missing between the two would show as a gap in the numbers.
+    /// A write that is missing between the tables and the log would show as a gap in the write
+    /// numbers.
     Known,
-    /// Writes may be missing between the two without a trace.
+    /// Writes may be missing between the tables and the log without a trace.
     Unknown,
 }
 
 impl Recovery {
-    /// Reads the write-ahead log and the journals of the store with these `files` and `tables`.
+    /// Reads the write-ahead log and the journals of the store with these `files` and `tables`, and
+    /// determines whether the store has all its synced writes. Changes nothing.
     pub(super) fn analyze(
         files: &BlobFiles,
         tables: Tables,
@@ -165,7 +181,8 @@ impl Recovery {
 
         let mut synced = journal::decode_synced(&unreadable.read_file(&directory.join(SYNCED))?);
         if !blob_files.is_empty() {
-            // The first write, which is synced, has no records.
+            // A blob file proves that write 1 was synced: that write is always synced, and comes
+            // before any write to a blob file.
             synced = synced.max(1);
         }
         let mut writes = Writes {
@@ -202,14 +219,16 @@ impl Recovery {
         })
     }
 
-    /// Whether the writes can be replayed into the store itself. If it is only assumed how far a
-    /// family's tables reach, that family could get a write twice.
+    /// Whether the missing writes can be replayed into the existing database. They cannot if it is
+    /// only assumed how far a column family's tables reach, because that family could get a write
+    /// twice.
     pub(super) fn can_replay_in_place(&self) -> bool {
         !self.writes.is_flushed_assumed || self.writes.to_replay().next().is_none()
     }
 
-    /// Leaves RocksDB a write-ahead log that has been checked, and the rest in durable journals.
-    /// This comes before an open for writing.
+    /// Prepares the files before RocksDB is opened for writing. Makes each write that must be
+    /// replayed durable in a journal, then truncates the write-ahead log to its verified part, and
+    /// removes torn writes from the blob files.
     pub(super) fn prepare(&self, files: &BlobFiles) -> io::Result<()> {
         let last = match self.state {
             State::New => return Ok(()),
@@ -250,8 +269,8 @@ impl Recovery {
         self.remove_torn_writes(files, last)
     }
 
-    /// Cuts the torn writes after `last` off their blob files, because their numbers are used
-    /// again.
+    /// Truncates the blob files to remove the torn writes after `last`, because new writes will
+    /// reuse the numbers of those writes.
     fn remove_torn_writes(&self, files: &BlobFiles, last: Mark) -> io::Result<()> {
         for torn in &self.writes.torn {
             if torn.number <= last.number {
@@ -268,8 +287,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Puts all writes that are to be replayed into a journal in a new blob file, which upkeep
-    /// deletes later.
+    /// Puts all writes that are to be replayed into a journal in a new blob file. Garbage
+    /// collection deletes that file later.
     fn write_journal(&self, files: &BlobFiles, last: Mark) -> io::Result<()> {
         let mut batches = Vec::new();
         for copy in self.writes.to_replay() {
@@ -291,8 +310,8 @@ impl Recovery {
         files.sync_directory()
     }
 
-    /// Gives `db`, which was opened after [`Recovery::prepare`], the writes that it lacks. The
-    /// caller must sync its log.
+    /// Writes to `db`, which was opened after [`Recovery::prepare`], the recovered writes that it
+    /// lacks. The caller must then sync the write-ahead log.
     pub(super) fn replay(&self, db: &DB) -> Result<(), rocksdb::Error> {
         assert!(self.can_replay_in_place(), "a family gets no write twice");
         let mut number = self.writes.kept.number;
@@ -307,8 +326,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Whether both families of `db` end with the write that they should after
-    /// [`Recovery::replay`].
+    /// Checks `db` after [`Recovery::replay`]: whether the last write in both column families is
+    /// the one that the analysis expects.
     pub(super) fn is_reached_by(&self, db: &DB) -> Result<bool, Error> {
         let expected = match self.state {
             State::New => LastWrite::None,
@@ -324,8 +343,8 @@ impl Recovery {
         Ok(found.contains(&expected) && !found.iter().any(disagrees))
     }
 
-    /// Gives `db`, which has only the tables, all that is left of the other writes. That stays in
-    /// its memory.
+    /// Applies all surviving unflushed writes to `db`, a view of a damaged store that has only the
+    /// SST tables. The writes stay in the memtables, and never reach the disk.
     pub(super) fn salvage_into(&self, db: &DB) -> Result<(), rocksdb::Error> {
         let end = match self.state {
             State::New => return Ok(()),
@@ -353,10 +372,12 @@ impl Recovery {
 }
 
 impl Writes {
-    /// Finds out how far RocksDB gets on its own, and collects the writes of `wal`.
+    /// Collects the writes in the write-ahead log, and determines how many of them RocksDB can
+    /// replay by itself (`kept`) and where the log must be truncated (`cut`).
     fn add_wal(&mut self, tables: &Tables, wal: &Wal, store_id: &StoreId) -> WalStart {
-        // Besides writes, the log has corrections of single values. They have no mark, and are made
-        // again if they are lost.
+        // Besides numbered writes, the log has batches that replace a damaged value with its
+        // corrected form. Those have no mark and are skipped: if one is lost, the next read
+        // corrects the value again.
         let mut found = Vec::new();
         for batch in &wal.batches {
             if let Some(write) = LoggedWrite::decode(&batch.bytes)
@@ -422,7 +443,7 @@ impl Writes {
         }
     }
 
-    /// Collects the writes after `kept` from the ring and from the `blob_files`.
+    /// Collects the writes after `kept` from the journals in the ring file and in the `blob_files`.
     fn add_journals(
         &mut self,
         files: &BlobFiles,
@@ -481,8 +502,9 @@ impl Writes {
         }
     }
 
-    /// Adds a copy of a write. It replaces one from the write-ahead log, because a journal outlasts
-    /// the cut of that log.
+    /// Adds a copy of a write, unless both column families have flushed that write. A copy from a
+    /// journal replaces one from the write-ahead log, because a journal survives the truncation of
+    /// that log.
     fn add(&mut self, write: LoggedWrite, source: CopySource) {
         self.synced = self.synced.max(write.mark.synced);
         if write.mark.number > self.flushed.in_both().number {
@@ -497,7 +519,8 @@ impl Writes {
         following.take_while(|copy| copy.source != CopySource::DamagedWal)
     }
 
-    /// Compares the last write that can be reached without a gap with the last one that was synced.
+    /// Decides whether the store is new, complete or incomplete, by comparing the last write that
+    /// can be reached without a gap with the last one that was synced.
     fn state(&self) -> State {
         let last = self
             .to_replay()
@@ -520,8 +543,8 @@ impl Writes {
     }
 }
 
-/// Finds the store's id, looking only where no client's message can lie. `None` if no write of the
-/// store is left.
+/// Finds the store's random id. Looks only in places where no client's message can lie, so that the
+/// id cannot be forged. `None` if no write of the store is left.
 fn store_id(tables: &Tables, wal: &Wal, ring: &[u8]) -> Option<StoreId> {
     if let Some(store_id) = tables.store_id() {
         return Some(store_id);
@@ -550,7 +573,8 @@ impl fmt::Display for Loss {
 }
 
 impl UnreadablePolicy {
-    /// Reads a whole file. A missing file reads as empty, and pages that are given up as zeros.
+    /// Reads a whole file. A missing file reads as empty. With `TreatAsDamage`, pages that the
+    /// device cannot read are returned as zeros.
     pub(super) fn read_file(self, path: &Path) -> Result<Vec<u8>, Error> {
         let error = match fs::read(path) {
             Ok(content) => return Ok(content),

@@ -1,5 +1,9 @@
 //! Reads what is intact of a corrupt entry, so that a repair can combine it with other damaged
 //! copies, or give up only the messages that the damage has hit.
+//!
+//! A *hole* is a byte range of an entry's data that may be wrong. A *damage map* has one byte for
+//! each byte of a payload, which says whether that byte is intact. An entry's *outline* is its data
+//! without the message bodies; each blob record keeps spare copies of it.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -15,11 +19,11 @@ use super::read::ReadMode;
 use super::{RocksStore, UnreadablePolicy, keys};
 
 impl RocksStore {
-    /// Reads the entry with this `key` and `index`, with a hole for each damaged or missing part of
-    /// its data. `None` if nothing of it is known to be intact.
+    /// Reads what is intact of the entry with this `key` and `index`, and lists each damaged or
+    /// missing range of its data as a hole. `None` if nothing of the entry is known to be intact.
     ///
     /// # Errors
-    /// Only errors of the device; damage is none.
+    /// Only I/O errors. Damage is not an error here.
     pub(super) fn read_remains(
         &self,
         key: &[u8],
@@ -64,8 +68,8 @@ impl RocksStore {
         Ok(remains.restore(outline))
     }
 
-    /// Reads the record of an entry or a body, which may be damaged. `None` if nothing of it is
-    /// found.
+    /// Reads the payload of an entry or a shared body even if it is damaged, together with a map of
+    /// its damaged bytes. `None` if nothing of it is found.
     fn inspect_record(
         &self,
         key: &[u8],
@@ -84,7 +88,8 @@ impl RocksStore {
         unreadable: UnreadablePolicy,
         mode: ReadMode<'_>,
     ) -> Result<Option<InspectedPayload>, Error> {
-        // A damaged table may have left the second copy of the location.
+        // If a damaged table hides the record's key, try the second copy of its location, in the
+        // other column family.
         let (family, lookup_key) = match self.read_value(self.entries_family(), key, mode) {
             Err(error) if error.is_damage() => (self.replicas_family(), keys::location_copy(key)),
             _ => (self.entries_family(), key.to_vec()),

@@ -1,5 +1,5 @@
-//! Finds records in tables without RocksDB, which refuses a whole file if its footer or index is
-//! damaged.
+//! Finds records in SST tables without RocksDB, which refuses a whole file if its footer or index
+//! is damaged.
 //!
 //! Removed records are found too, so a scan only supplies a record that is known to be needed.
 //!
@@ -27,7 +27,8 @@ const RESTART_LEN: usize = 4;
 /// The length of what follows a block's restart points: their count, a kind and a checksum.
 const BLOCK_TRAILER_LEN: usize = 9;
 
-/// An index of a store's tables that was built without RocksDB.
+/// An index of the keys in a damaged store's SST tables, built by parsing the files without
+/// RocksDB.
 pub(super) struct TableScan {
     /// For each key, where its newest value lies that is intact or can be corrected.
     locations: BTreeMap<Vec<u8>, ValueLocation>,
@@ -114,7 +115,8 @@ impl Iterator for TableRecords<'_> {
     type Item = (Vec<u8>, Range<usize>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        // No record begins as the first restart point does, because no key is empty.
+        // A block's records end at its first restart point, which is four zero bytes. No record
+        // begins with those, because no key is empty.
         let is_end_of_block = self.unread.starts_with(&[0; RESTART_LEN]);
         if is_end_of_block {
             let restarts = self.records_in_block.div_ceil(RESTART_INTERVAL);

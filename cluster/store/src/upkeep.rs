@@ -1,22 +1,23 @@
-//! Reclaims disk space in steps, each of which needs room for one file or one of RocksDB's
+//! *Upkeep* reclaims disk space in steps, each of which needs room for one file or one of RocksDB's
 //! compactions.
 //!
 //! A background thread deletes a blob file as soon as it has no records left, and
 //! [collects](collect) the garbage in the others. RocksDB's compactions are driven by write volume,
 //! and draining a queue writes very little: only small tombstones, which stay in the memtable. So
-//! every [`PERIOD`], the thread also:
+//! every [`PERIOD`], the thread also makes a *sweep*, in which it:
 //!
 //! - flushes tombstones, if there is enough data on disk for them to matter;
 //! - compacts the ranges that range tombstones cover;
 //! - compacts the replicas' column family, where old snapshots accumulate, if its size has doubled.
 //!
 //! The cost of each step is proportional to the data written or removed since it last ran. A slow
-//! sweep is followed by a longer pause. While little is written, as during a disk alarm, sweeps
-//! come every [`QUIET_PERIOD`].
+//! sweep is followed by a longer pause. While little is written, as during a disk alarm, the store
+//! is *quiet*, and sweeps come every [`QUIET_PERIOD`]. Otherwise it is *busy*.
 //!
-//! Garbage must not raise the disk alarm. A node that catches up with many queues makes it quickly:
-//! it removes their old entries queue by queue, from files that all of them share. So near the
-//! alarm, each removal wakes the thread, and busy groups wait while it collects: see [`Pressure`].
+//! Garbage must not raise the disk alarm. A node that catches up with many queues makes garbage
+//! quickly: it removes their old entries queue by queue, from files that all of them share. So near
+//! the alarm, each removal wakes the thread, and Raft groups that write much wait while it
+//! collects: see [`Pressure`].
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -35,44 +36,50 @@ use super::{Error, entries_family, int_property, keys, manifest, replicas_family
 
 mod collect;
 
-/// The time between two sweeps of a busy store, and so about the longest that removed entries keep
-/// their space.
+/// How often a busy store flushes and compacts to reclaim space in RocksDB, and so about the
+/// longest that removed entries keep their space.
 pub const PERIOD: Duration = Duration::from_secs(10);
-/// The time over which the store's activity is measured, and between two sweeps of a quiet store.
+/// The interval over which the store's write activity is measured. A store with few writes also
+/// reclaims space in RocksDB this often.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
-/// After a sweep of upkeep, the thread pauses for at least this many times the sweep's duration.
+/// After flushing and compacting, the thread waits at least this many times as long as that took
+/// before it does so again in a busy store.
 const PAUSE_FACTOR: u32 = 10;
-/// Empty files are deleted at most this often, because that takes a sync.
+/// Blob files without live records are deleted at most this often, because that takes a sync.
 const DELETION_PERIOD: Duration = Duration::from_millis(100);
 const MIB: u64 = 1 << 20;
-/// A store is quiet if it took fewer bytes than this in the last [`QUIET_PERIOD`].
+/// A store counts as quiet (nearly idle) if fewer bytes than this were written in the last
+/// [`QUIET_PERIOD`].
 const QUIET_BYTES: u64 = 4 * MIB;
 /// In a busy store with fewer bytes of entries than this, tombstones are not worth a flush:
 /// RocksDB's own flushes soon reclaim the space.
 const BUSY_RECLAIM_BYTES_MIN: u64 = 64 * MIB;
-/// In a quiet store with fewer bytes of entries than this, tombstones are not worth a flush.
+/// In a nearly idle store with fewer bytes of entries than this, tombstones are not worth a flush.
 const QUIET_RECLAIM_BYTES_MIN: u64 = QUIET_BYTES;
-/// With less than this left above the disk alarm's limit, a busy store can reach the limit within
-/// one [`QUIET_PERIOD`]: the log takes about 500 MB/s.
+/// With less free space than this above the disk alarm's limit, a busy store can reach the limit
+/// within one [`QUIET_PERIOD`]: the log writes up to about 500 MB/s.
 const NEAR_ALARM_BYTES: u64 = 1_024 * MIB;
-/// The replicas' family is compacted when it has grown to twice its size and this many bytes more.
+/// The replicas' column family is compacted when it has grown to twice its size after the last
+/// compaction, plus this many bytes.
 const REPLICAS_SLACK_BYTES: u64 = 32 * MIB;
 /// If more ranges than this await compaction, they are replaced with one range that covers all
 /// entries.
 const RANGES_MAX: usize = 64;
 
-/// The handle of the upkeep thread. Dropping it stops the thread.
+/// The handle of the background thread that reclaims disk space. Dropping it stops the thread.
 pub(super) struct Upkeep {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// The state that the upkeep thread shares with the store's writer.
+/// The state that the thread which reclaims disk space shares with the store's writer.
 struct Shared {
     disk: Arc<Disk>,
-    /// The node's measurements of its disk. Without them, the alarm is taken to be far.
+    /// The node's measurements of its free disk space. Without them, the disk alarm is assumed to
+    /// be far away.
     disk_space: OnceLock<Arc<DiskSpace>>,
-    /// Garbage is being collected under [`Pressure::Urgent`].
+    /// Whether garbage is being collected under [`Pressure::Urgent`], so that large writes should
+    /// wait.
     is_behind: AtomicBool,
     /// Entries were removed one by one since the last flush.
     has_unflushed_deletes: AtomicBool,
@@ -84,39 +91,42 @@ struct Shared {
     tasks_changed: Condvar,
 }
 
-/// What the upkeep thread is asked to do.
+/// What the thread that reclaims disk space is asked to do.
 #[derive(Default)]
 struct Tasks {
     should_stop: bool,
     /// A blob file is empty, or entries were removed near the disk alarm.
     has_garbage: bool,
-    /// The key ranges that range tombstones cover.
+    /// The key ranges that range tombstones cover, and that await a compaction.
     ranges_to_compact: Vec<Range<Vec<u8>>>,
 }
 
-/// Whether clients keep the store busy. Upkeep is more thorough in a quiet store.
+/// Whether clients keep the store busy. Space is reclaimed more thoroughly in a quiet (nearly idle)
+/// store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Activity {
     Quiet,
     Busy,
 }
 
-/// The state of the upkeep thread's loop.
+/// The state of the loop of the thread that reclaims disk space.
 struct Worker<'a> {
     shared: &'a Shared,
     collector: Collector,
-    /// The store's activity in the last [`QUIET_PERIOD`], with removals from the blob files.
+    /// Whether the store was busy in the last [`QUIET_PERIOD`]. Both written bytes and bytes
+    /// removed from the blob files count.
     activity: Activity,
     /// When the present [`QUIET_PERIOD`] ends.
     period_end: Instant,
-    /// When the next sweep is due if the store stays busy.
+    /// When RocksDB is next flushed and compacted if the store stays busy.
     next_busy_sweep: Instant,
     /// The size of the live records in blob files when the present period began.
     live_bytes: u64,
 }
 
 impl Upkeep {
-    /// Prepares the upkeep of `disk`. Nothing is done before [`Upkeep::start`].
+    /// Creates the handle of the thread that reclaims space on `disk`. Nothing is done before
+    /// [`Upkeep::start`].
     pub(super) fn new(disk: Arc<Disk>) -> Self {
         let replicas_bytes = table_bytes(&disk.db, replicas_family(&disk.db));
         let shared = Shared {
@@ -161,7 +171,8 @@ impl Upkeep {
         Ok(())
     }
 
-    /// Has the thread follow the node's measurements of its disk. Only the first call counts.
+    /// Gives the thread the node's measurements of free disk space, so that it collects garbage
+    /// sooner near the disk alarm. Only the first call counts.
     pub(super) fn watch(&self, disk_space: Arc<DiskSpace>) {
         self.shared.disk_space.get_or_init(|| disk_space);
     }
@@ -199,7 +210,8 @@ impl Upkeep {
         }
     }
 
-    /// Does at once all that the thread would do in a quiet store.
+    /// Reclaims at once all the space, in the blob files and in RocksDB, that the thread would in
+    /// an idle store.
     #[cfg(test)]
     pub(super) fn sweep(&self) -> Result<(), Error> {
         self.collect()?;
@@ -258,7 +270,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Sweeps and collects garbage until the store is closed.
+    /// The thread's loop: reclaims space in RocksDB and in the blob files until the store is
+    /// closed.
     fn run(mut self) {
         let mut pause_before_next_copy = None;
         loop {
@@ -280,7 +293,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Measures the activity of the period that has ended, and sweeps if that is due.
+    /// Measures the write activity of the period that has ended, and flushes and compacts RocksDB
+    /// if that is due.
     fn end_period(&mut self, now: Instant) {
         let written_bytes = self.shared.written_bytes.swap(0, Ordering::Relaxed);
         let live_bytes = collect::live_bytes(&self.shared.disk);
@@ -350,7 +364,8 @@ impl Shared {
         tasks.has_garbage = false;
     }
 
-    /// Reclaims the space of removed records in RocksDB, and records the manifest's length.
+    /// Reclaims the space of removed records in RocksDB, by flushes and compactions. Also records
+    /// the manifest's length, so that a start can detect a truncated manifest.
     fn sweep(&self, activity: Activity) -> Result<(), rocksdb::Error> {
         self.flush_single_deletes(activity)?;
         self.compact_deleted_ranges()?;
@@ -429,7 +444,8 @@ impl Shared {
             .store(table_bytes(db, family), Ordering::Relaxed);
     }
 
-    /// Whether the entries' tables have a range tombstone, or RocksDB does not tell.
+    /// Whether the tables of the entries' column family have a range tombstone. Also true if
+    /// RocksDB does not report their number.
     fn may_hold_range_tombstones(&self) -> bool {
         let properties = self.disk.db.property_value_cf(
             entries_family(&self.disk.db),

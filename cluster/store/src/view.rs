@@ -1,5 +1,5 @@
-//! A temporary directory in which RocksDB opens the tables of a damaged store. The store itself is
-//! not changed.
+//! A *view* is a temporary directory in which RocksDB opens the SST tables of a damaged store. The
+//! store itself is not changed.
 //!
 //! A view has no write-ahead log, so no damage there can keep RocksDB from opening the tables.
 
@@ -13,8 +13,8 @@ use super::manifest::{self, CURRENT};
 use super::options::{self, BLOCK_CACHE_BYTES, family_options};
 
 pub(super) const TABLE_SUFFIX: &str = ".sst";
-/// Far more than a write-ahead log and its journals hold, so a view never flushes, and needs no
-/// room for that.
+/// The memtable size of a view. It is far more than a write-ahead log and the journals hold, so a
+/// view never flushes, and needs no disk space for that.
 const MEMTABLE_BYTES: usize = 1 << 30;
 
 /// A temporary directory with links to a store's tables, and a manifest of its own. It is deleted
@@ -26,7 +26,7 @@ pub(super) struct View {
     pub(super) table_count: usize,
 }
 
-/// How much of the store's own bookkeeping a view relies on.
+/// How far the temporary view of a damaged store relies on that store's RocksDB manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Trust {
     /// The manifest is intact, and each table that it names can be opened. So no flushed write is
@@ -34,7 +34,7 @@ pub(super) enum Trust {
     Whole,
     /// The manifest is intact, but tables may be missing or cannot be opened.
     Manifest,
-    /// RocksDB makes a new manifest from the tables that it can open.
+    /// The manifest is not used. RocksDB makes a new one from the tables that it can open.
     Tables,
 }
 
@@ -77,7 +77,7 @@ impl View {
         &self.path
     }
 
-    /// The database options with which RocksDB neither flushes nor compacts.
+    /// The database options for the view, with which RocksDB neither flushes nor compacts.
     pub(super) fn options(&self) -> Options {
         let mut options = options::for_inspection()
             .get_options_from_string("avoid_flush_during_shutdown=true;allow_fallocate=false")
@@ -87,7 +87,8 @@ impl View {
         options
     }
 
-    /// Opens the tables, so that writes can be added in memory.
+    /// Opens the view as a writable database, so that recovered writes can be added to its
+    /// memtables.
     pub(super) fn open(&self) -> Result<DB, rocksdb::Error> {
         let mut family = family_options(&Cache::new_lru_cache(BLOCK_CACHE_BYTES), MEMTABLE_BYTES);
         family.set_disable_auto_compactions(true);

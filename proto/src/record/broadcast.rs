@@ -1,8 +1,8 @@
-//! Broadcasts: messages that a session sends to several queues, and names so that a node can keep
-//! them once.
+//! A *broadcast* is a message that a session sends to several queues. The session gives it a
+//! number, by which a node recognizes the copies and keeps the message only once.
 //!
 //! Every batch still has the whole message, and a state machine sees an ordinary publish. So
-//! nothing depends on a node knowing the name.
+//! nothing depends on a node recognizing the copies.
 
 use std::ops::Range;
 
@@ -12,8 +12,8 @@ use super::{BatchWriter, COMMAND_HEADER_LEN, KIND_BROADCAST, Publish, SessionId,
 use crate::buffer::Append;
 use crate::machine::BodyName;
 
-/// The least number of bytes that sharing must save. A payload that is kept outside its batch can
-/// take a disk block of its own.
+/// The least number of bytes that storing a message once for several queues must save. A payload
+/// that is kept outside its batch can take a disk block of its own.
 const SAVED_BYTES_MIN: usize = 4_096;
 
 /// Names a publish payload: payloads with equal ids have equal bytes, in all queues and on all
@@ -21,7 +21,7 @@ const SAVED_BYTES_MIN: usize = 4_096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PayloadId {
     session: SessionId,
-    /// The session's number for the broadcast.
+    /// The number that the session has given this message, which it sends to several queues.
     broadcast: u64,
     ttl_ms: Option<u64>,
     is_repeat: bool,
@@ -30,9 +30,9 @@ pub struct PayloadId {
 /// A range of a log entry's payload that holds messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// From the start of its first message to the end of its last, in bytes.
+    /// The bytes from the start of the part's first message to the end of its last.
     pub range: Range<usize>,
-    /// Set if the part is exactly the publish payload of a broadcast.
+    /// Set if the part is exactly one publish payload that its session has sent to several queues.
     pub id: Option<PayloadId>,
 }
 
@@ -70,7 +70,8 @@ impl PayloadId {
 }
 
 impl Publish<'_> {
-    /// Whether the message should be a broadcast if it goes to this many queues.
+    /// Whether the message is large enough to be stored once for all its `queues`, and so should be
+    /// sent as a broadcast.
     #[inline]
     pub fn is_worth_sharing(&self, queues: usize) -> bool {
         if queues <= 1 {
@@ -82,8 +83,8 @@ impl Publish<'_> {
 }
 
 impl BatchWriter {
-    /// Adds a message that is one copy of the session's broadcast with this `number`. The copies of
-    /// a broadcast may only differ in `ttl_ms` and `is_repeat`.
+    /// Adds a message that the session sends to several queues under this `number`, so that a node
+    /// can store it once. The copies may only differ in `ttl_ms` and `is_repeat`.
     ///
     /// # Panics
     ///
@@ -97,8 +98,8 @@ impl BatchWriter {
     }
 }
 
-/// Finds each message in a log entry's payload, in order, as a part of its own. Ignores what cannot
-/// be decoded.
+/// Finds each message in a log entry's payload, in order, and returns its byte range. Ignores what
+/// cannot be decoded.
 pub fn messages(entry: &[u8]) -> impl Iterator<Item = Part> {
     batches(entry).flatten().flat_map(move |batch| {
         batch
@@ -117,8 +118,9 @@ fn message_part(entry: &[u8], session: SessionId, span: &CommandSpan) -> Option<
     Some(Part { range, id })
 }
 
-/// Finds the messages in a log entry's payload, in order: one part for each broadcast, and one for
-/// each run of other messages. Ignores what cannot be decoded.
+/// Finds the byte ranges with messages in a log entry's payload, in order: one for each message
+/// that is shared with other queues (a broadcast), and one for each run of other messages. Ignores
+/// what cannot be decoded.
 pub fn parts(entry: &[u8]) -> Vec<Part> {
     let mut parts: Vec<Part> = Vec::new();
     for message in messages(entry) {

@@ -1,22 +1,25 @@
-//! Chunks: deliveries that hold consecutive messages of a stream, in the entries of the stream
-//! protocol.
+//! A *chunk* is a delivery that holds consecutive messages of a stream, encoded as entries of the
+//! stream protocol. Such an entry is one message, or a *sub-entry* with several; it is not a Raft
+//! log entry.
 
 use bytes::{Buf as _, BufMut as _};
 
-/// The header of a chunk, which precedes the entries in its payload.
+/// The header of a chunk, which is one delivery with consecutive messages of a stream. The header
+/// precedes the messages in the delivery's payload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChunkHead {
-    /// The offset of the first message. It is below the consumer's start if that lies within a
-    /// sub-entry.
+    /// The offset of the first message. It is below the offset that the consumer has asked for if
+    /// that lies within a sub-entry (a batch of messages in the stream protocol).
     pub first: u64,
     /// The number of messages, which have consecutive offsets.
     pub messages: u32,
-    /// The number of entries. A sub-entry has several messages.
+    /// The number of entries of the stream protocol. Each is one message, or a sub-entry with
+    /// several.
     pub entries: u16,
     /// When the stream got the first message, in milliseconds since 1970.
     pub time_ms: u64,
-    /// The offset at which the stream's last bundle or single message began when the chunk was
-    /// read.
+    /// The offset of the stream's latest publish when the chunk was read: of a single message, or
+    /// of the first in a bundle that was published together.
     pub last: u64,
 }
 

@@ -13,9 +13,9 @@ use crate::{GroupId, queue};
 const FLAG_REDELIVERED: u8 = 1;
 const FLAG_EARLY: u8 = 2;
 
-/// The room that is reserved for the fields of a delivery that precede its payload.
+/// The buffer capacity that is reserved for the fields of a delivery that precede its payload.
 const DELIVERY_HEADER_CAPACITY: usize = 48;
-/// The room that is reserved for all of the events but their deliveries.
+/// The buffer capacity that is reserved for encoding `Events`, apart from the deliveries.
 const EVENTS_HEADER_CAPACITY: usize = 64;
 
 /// A message that a queue sends to a consumer's session.
@@ -25,9 +25,9 @@ pub struct Delivery {
     pub consumer: u32,
     /// The number of this delivery to the consumer, counted from 1 without gaps; 0 for a basic.get.
     pub delivery_id: u64,
-    /// The message's sequence number in its queue, by which settlements refer to it. In a stream,
-    /// the message's offset; for a chunk, that of the first message that the consumer has asked
-    /// for.
+    /// The message's sequence number in its queue, by which acks and rejects refer to it. In a
+    /// stream, the message's offset; for a chunk of several messages, the offset of the first that
+    /// the consumer has asked for.
     pub seq: u64,
     /// For a basic.get, the sequence number of the command that this answers. For a stream, the
     /// offset at which the consumer's previous delivery left off, so that the session can detect a
@@ -50,18 +50,18 @@ pub struct Delivery {
 /// What a queue tells one session after it has applied an entry.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Events {
-    /// The queue's group.
+    /// The queue's Raft group.
     pub group: GroupId,
-    /// The recovery epoch of the leader that sends this. Terms can only be compared within one
-    /// epoch.
+    /// The sending leader's recovery epoch, which changes with each forced recovery after quorum
+    /// loss. Terms can only be compared within one epoch.
     pub recovery_epoch: u64,
     /// The term of the leader that sends this.
     pub term: u64,
     /// The queue has applied all of the session's commands up to this sequence number. The
     /// publishes among them are confirmed, except for those in `refused`.
     pub applied: u64,
-    /// The session's credit: how many bytes of batches it may have sent beyond `applied`. 0 leaves
-    /// it as it is.
+    /// The session's credit: how many bytes of batches it may have sent beyond `applied`. 0 means
+    /// that the credit is unchanged.
     pub credit: u32,
     /// The sequence numbers of publishes that the queue did not accept.
     pub refused: Vec<NumberRange>,

@@ -1,8 +1,8 @@
-//! The closed list of reasons for which a message leaves a queue. `deploy/guide/messages.md` has it
-//! for users.
+//! The complete list of reasons for which a message leaves a queue. `deploy/guide/messages.md`
+//! explains them to users.
 
-/// Why a message has left its queue. A client or an operator has asked for each reason but the
-/// last. The order of the variants is stored, and never changes.
+/// Why a message has left its queue. Each reason but `Lost` follows from what a client or an
+/// operator has asked for. The order of the variants is stored, and never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Exit {
@@ -25,13 +25,14 @@ pub enum Exit {
     Deleted,
     /// The queue held another message with the same deduplication header, or remembered one.
     Duplicate,
-    /// The message became a dead letter, and its targets have it.
+    /// The message was dead-lettered, and its target queues have it.
     DeadLettered,
-    /// The message became a dead letter, and at least one of its targets has refused it.
+    /// The message was dead-lettered, and at least one of its target queues has refused it.
     Refused,
-    /// The message became a dead letter, and its exchange led to no queue.
+    /// The message was dead-lettered, and the dead-letter exchange routed it to no queue.
     NoRoute,
-    /// The message became a dead letter, and all its targets would have closed a cycle.
+    /// The message was dead-lettered, and each of its target queues would have closed a dead-letter
+    /// cycle.
     Cycle,
     /// No intact copy of the message was left.
     Lost,

@@ -38,8 +38,8 @@ pub fn peek(bytes: &[u8]) -> BatchSummary {
     BatchSummary { session, publishes }
 }
 
-/// Whether the first batch in `bytes` has a command that takes, removes or counts ready messages.
-/// The end of a handover takes them.
+/// Whether the first batch in `bytes` has a command that takes, removes or counts the messages that
+/// wait for delivery. `Command::EndHandover` counts as taking them.
 pub fn reads_ready_messages(bytes: &[u8]) -> bool {
     command_kinds(bytes).any(|kind| {
         matches!(
@@ -49,8 +49,8 @@ pub fn reads_ready_messages(bytes: &[u8]) -> bool {
     })
 }
 
-/// Whether a queue may delay this batch to slow its publishers down: it has neither settlements nor
-/// dead letters.
+/// Whether a queue may delay this batch to slow its publishers down: the batch neither settles
+/// deliveries nor carries dead-lettered messages.
 pub fn may_be_throttled(batch: &[u8]) -> bool {
     // A session that sends dead letters sends nothing else, so its first message tells.
     if starts_with_dead_letter(batch) {
@@ -59,7 +59,7 @@ pub fn may_be_throttled(batch: &[u8]) -> bool {
     !command_kinds(batch).any(|kind| matches!(kind, KIND_SETTLE | KIND_MODIFY))
 }
 
-/// Whether the first message of a batch is a dead letter.
+/// Whether the first message of a batch was dead-lettered by another queue.
 fn starts_with_dead_letter(batch: &[u8]) -> bool {
     let Some((offset, len)) = publishes(batch).next() else {
         return false;
@@ -85,8 +85,8 @@ pub fn only_settles(batch: &[u8]) -> bool {
     })
 }
 
-/// Whether a batch only acknowledges deliveries, outside a transaction. Its session does not wait
-/// for its commit.
+/// Whether a batch only acknowledges deliveries, outside a transaction. The session does not wait
+/// for such a batch to be committed.
 pub fn only_acknowledges(batch: &[u8]) -> bool {
     if !only_settles(batch) {
         return false;

@@ -1,5 +1,5 @@
-//! Finds the commands and their messages in a log entry without decoding them, and what is left of
-//! a damaged entry.
+//! Finds the commands and their messages in a log entry without decoding them, and the intact
+//! commands of a damaged entry. A *hole* is a damaged byte range of an entry's payload.
 
 use std::ops::Range;
 
@@ -14,7 +14,8 @@ pub(super) struct CommandSpan {
     pub(super) command: Range<usize>,
     /// Where the command's publish payload starts, if it has one. It reaches to the command's end.
     pub(super) message_start: Option<usize>,
-    /// The number of the broadcast, if the command is one.
+    /// If the command publishes a message that goes to several queues: the session's number for
+    /// that message.
     pub(super) broadcast: Option<u64>,
 }
 
@@ -57,17 +58,17 @@ fn take_span(input: &mut &[u8], input_end: usize) -> Option<CommandSpan> {
     })
 }
 
-/// Whether `range` has a byte in one of the `holes`.
+/// Whether `range` overlaps one of the damaged byte ranges in `holes`.
 pub fn is_in_hole(holes: &[Range<usize>], range: Range<usize>) -> bool {
     holes
         .iter()
         .any(|hole| hole.start < range.end && range.start < hole.end)
 }
 
-/// Passes each command of a damaged log entry's payload to `apply`, as a batch of its own.
+/// Passes each intact command of a damaged log entry's payload to `apply`, as a batch of its own.
 ///
-/// A command is skipped if its message has a byte in one of the `holes`. Only a call is then passed
-/// without its message, so that its other effects are not lost with that.
+/// A command is skipped if its message overlaps one of the damaged ranges in `holes`. The exception
+/// is a `Command::Call`: it is passed without its message, so that its request still takes effect.
 pub fn for_intact_commands(
     payload: &[u8],
     holes: &[Range<usize>],
@@ -98,7 +99,7 @@ pub fn for_intact_commands(
     }
 }
 
-/// Encodes a call without a message. `request` includes its length prefix.
+/// Encodes a `Command::Call` without a message. `request` includes its length prefix.
 fn encode_call(request: &[u8]) -> Vec<u8> {
     let len = (request.len() as u32).to_le_bytes();
     [&[KIND_CALL][..], &len, request].concat()

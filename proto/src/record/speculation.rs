@@ -1,16 +1,17 @@
-//! The part of a batch's header that lets a leader deliver the batch's messages before it is
-//! committed.
+//! *Speculation* is the delivery of a message before its publish is committed. This module encodes
+//! the field of a batch's header with which a session allows that.
 
 use bytes::{Bytes, BytesMut};
 
 use super::{BATCH_HEADER_LEN, BatchWriter, batches};
 
-/// Where a batch's header has the speculation: in its last 8 bytes.
+/// The position of the speculation field in a batch's header: its last 8 bytes.
 const FIELD: std::ops::Range<usize> = BATCH_HEADER_LEN - 8..BATCH_HEADER_LEN;
-/// The bit of the field that allows speculation at all.
+/// The bit of the speculation field that allows delivering the batch's messages before they are
+/// committed.
 const FLAG_ALLOWED: u64 = 1;
 const FLAG_RESENT: u64 = 2;
-/// The field has the term above its two flags.
+/// The speculation field has the term above its two flags.
 const TERM_SHIFT: u32 = 2;
 
 /// Tells a queue which of its leaders may deliver a batch's messages before they are committed.
@@ -24,7 +25,8 @@ pub struct Speculation {
 }
 
 impl Speculation {
-    /// Decodes the field of a batch's header; `None` if it does not allow speculation.
+    /// Decodes the speculation field of a batch's header; `None` if it does not allow delivery
+    /// before the commit.
     pub(super) fn decode(field: u64) -> Option<Self> {
         if field & FLAG_ALLOWED == 0 {
             return None;
@@ -35,7 +37,7 @@ impl Speculation {
         })
     }
 
-    /// Overwrites the field in the header of an encoded batch.
+    /// Overwrites the speculation field in the header of an encoded batch.
     fn write(self, batch: &mut [u8]) {
         let mut field = (self.term << TERM_SHIFT) | FLAG_ALLOWED;
         if self.is_resent {
@@ -44,8 +46,9 @@ impl Speculation {
         batch[FIELD].copy_from_slice(&field.to_le_bytes());
     }
 
-    /// Sets [`Speculation::is_resent`] in an encoded batch, if that allows speculation. Copies the
-    /// batch if it has to change and its buffer is shared.
+    /// Sets [`Speculation::is_resent`] in an encoded batch. Does nothing if the batch does not
+    /// allow delivery before the commit. Copies the batch if it has to change and its buffer is
+    /// shared.
     pub fn set_resent(batch: &mut Bytes, is_resent: bool) {
         let decoded = batches(batch).flatten().next();
         let Some(speculation) = decoded.and_then(|batch| batch.speculation) else {

@@ -88,7 +88,8 @@ impl BatchWriter {
         message.encode(&mut self.bytes);
     }
 
-    /// Adds a settlement. `ranges` must not be empty.
+    /// Adds a command that acks, rejects or requeues the messages in `ranges`, which must not be
+    /// empty.
     pub fn settle(&mut self, outcome: Outcome, ranges: &[NumberRange]) {
         self.put_ranges(KIND_SETTLE, &[outcome as u8], ranges);
     }
@@ -231,7 +232,8 @@ impl BatchWriter {
     }
 }
 
-/// Encodes a batch of one system command.
+/// Encodes a batch of one system command: a command from the broker itself, without a session or a
+/// sequence number.
 pub fn system(command: &Command<'_>) -> Bytes {
     let mut batch = BatchWriter::new(SessionId::SYSTEM, 0);
     batch.push(command);

@@ -10,7 +10,8 @@ use warren_model::name::UserName;
 
 use super::principal::{BackendKind, Principal, Rights};
 
-/// A user's realm and name. It tells the user from one with the same name in another backend.
+/// Identifies a user across all authentication backends: the backend within which the name is
+/// unique (its realm), and the name.
 pub type UserKey = (BackendKind, UserName);
 
 impl Principal {
@@ -19,7 +20,7 @@ impl Principal {
         (self.realm(), self.name.clone())
     }
 
-    /// Whether the user table has both checked the login and gives the permissions, so that the
+    /// Whether the user table has checked the login and also gives the permissions, so that the
     /// name alone describes the principal.
     pub fn is_only_local(&self) -> bool {
         self.authn == BackendKind::Internal && self.rights == Rights::Local
@@ -45,21 +46,22 @@ impl Caller {
         self.tags.iter().any(|candidate| candidate == tag)
     }
 
-    /// Whether the caller is the user `name` of `realm`, and not one of that name from another
-    /// backend.
+    /// Whether the caller is the user `name` of the backend `realm`, and not a user of that name
+    /// from another backend.
     pub fn is(&self, realm: BackendKind, name: &str) -> bool {
         self.principal.realm() == realm && self.principal.name.as_str() == name
     }
 }
 
-/// Who has set a shovel or an upstream, as the metadata and exported definitions keep it.
+/// The user who has set a shovel or a federation upstream, in the form that the metadata and
+/// exported definitions store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Owner {
     /// A user who is known only through the user table.
     Local(UserName),
-    /// A principal for which another backend is involved, without its password. A bridge that was
-    /// set with a token ends when that token expires.
+    /// A principal whose login or permissions come from an external backend, without its password.
+    /// A shovel or federation link that was set with a token ends when that token expires.
     External(Box<Principal>),
 }
 
@@ -76,7 +78,7 @@ impl Owner {
         Self::External(Box::new(without_password))
     }
 
-    /// The principal as which the bridge acts.
+    /// The principal as which the owner's shovel or federation link acts.
     pub fn principal(&self) -> Principal {
         match self {
             Self::Local(name) => Principal::local(name.clone()),

@@ -1,7 +1,8 @@
 //! Who acts, and what they may do.
 //!
-//! A name alone grants nothing: the user table counts for a principal only if
-//! [`Principal::is_local`].
+//! A *principal* is somebody who has logged in, through any authentication backend. The *user
+//! table* is the broker's internal database of users. A name alone grants nothing: the user table's
+//! entry of the same name counts for a principal only if [`Principal::is_local`].
 
 use std::fmt;
 use std::net::IpAddr;
@@ -86,7 +87,8 @@ pub struct Principal {
     pub name: UserName,
     /// The backend that has accepted the login.
     pub authn: BackendKind,
-    /// The tags from backends other than the user table, whose tags are read when they are needed.
+    /// The user tags that external backends gave at the login. Tags from the user table are not
+    /// copied here, but read when they are needed.
     pub external_tags: Vec<String>,
     /// From this time on the login is no longer valid, in milliseconds since 1970.
     pub expires_ms: Option<u64>,
@@ -107,7 +109,7 @@ pub enum Rights {
     Remote(Remote),
 }
 
-/// What a backend needs to answer questions about a principal.
+/// What an external backend (HTTP or LDAP) needs to answer permission checks for a principal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Remote {
     /// The backend that answers.
@@ -146,8 +148,8 @@ impl fmt::Display for Access {
     }
 }
 
-/// What a permission is needed for, within a virtual host. The default exchange is called
-/// `amq.default`.
+/// A permission check: the operation that a principal wants to perform within a virtual host. The
+/// default exchange is called `amq.default` here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Question<S = String> {
     /// Entering the virtual host from this address.
@@ -221,7 +223,8 @@ impl Principal {
         }
     }
 
-    /// The backend within which the principal's name is unique.
+    /// The authentication backend within which the principal's name is unique. That is the user
+    /// table if it is involved at all, or else the backend that has accepted the login.
     pub fn realm(&self) -> BackendKind {
         if self.is_local() {
             BackendKind::Internal

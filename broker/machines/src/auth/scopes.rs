@@ -1,9 +1,10 @@
-//! The permissions in a token: `configure`, `write` or `read`, then `:VHOST/NAME` or
-//! `:VHOST/EXCHANGE/KEY`.
+//! The permission scopes in an OAuth 2 token. A scope is `configure`, `write` or `read`, followed
+//! by `:VHOST/NAME` or `:VHOST/EXCHANGE/KEY`.
 //!
-//! In each part `*` matches anything, and the rest is decoded as in a URL's query. `{vhost}` and
-//! `{CLAIM}` are filled in after parsing, so their values are never patterns, and in a key no
-//! wildcards either. Matching does not backtrack.
+//! In each part `*` matches anything, and the rest is decoded as in a URL's query. The variables
+//! `{vhost}` and `{CLAIM}` are filled in after parsing, so a `*` in their values is not a wildcard.
+//! In the part for the routing key, their values must not contain a topic wildcard at all. Matching
+//! does not backtrack.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -14,8 +15,8 @@ use warren_model::name::{percent_decode, percent_encode};
 
 use super::principal::{Access, Question, key_word};
 
-/// The size limit for one part of a scope, before and after its claims are filled in. It is that of
-/// the longest name with each byte percent-encoded.
+/// The size limit for one part of a scope, before and after its claims are filled in. It is the
+/// size of the longest possible name with each byte percent-encoded.
 const PATTERN_BYTES_MAX: usize = 3 * 255;
 
 /// The permission scopes of a token. Clones share them.
@@ -107,7 +108,7 @@ impl Scopes {
         self.0.iter()
     }
 
-    /// Whether a scope gives this access to any name in the virtual host.
+    /// Whether some scope gives this access to at least some names in the virtual host.
     pub fn allows_some(&self, vhost: &str, access: Access) -> bool {
         self.iter()
             .any(|scope| scope.access == access && scope.vhost.matches(vhost, vhost))
@@ -301,8 +302,9 @@ impl Literal {
         Ok(Self(texts))
     }
 
-    /// The literal's text with `vhost` in place of each `{vhost}`. `None` if those names alone have
-    /// more than `len_max` bytes, so that a text which cannot match is not built.
+    /// The literal's text with `vhost` in place of each `{vhost}`. Returns `None` if the copies of
+    /// `vhost` alone have more than `len_max` bytes, to avoid building a text that is too long to
+    /// match.
     fn expand(&self, vhost: &str, len_max: usize) -> Option<Cow<'_, str>> {
         let (first, later) = self.0.split_first()?;
         if later.is_empty() {

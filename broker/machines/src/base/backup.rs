@@ -4,6 +4,9 @@
 //! arrived until it was closed, even if they were settled meanwhile. Like the machine, it knows
 //! only where they are in the log. It is replicated state, and its log entries are live, so every
 //! later leader can read it.
+//!
+//! A *live* log entry is one that must not be deleted. A backup reads a snapshot in pieces of
+//! limited size, called *parts*.
 
 use std::iter::Peekable;
 use std::task::{Poll, ready};
@@ -35,7 +38,8 @@ pub(crate) struct BackupSnapshot {
     pub(crate) opened: u64,
     /// Whether the snapshot is complete. An open one still gets the messages that arrive.
     pub(crate) is_closed: bool,
-    /// The messages, as a machine without sessions to which no entry is applied.
+    /// The snapshot's messages, held in a state machine of their own that has no sessions and
+    /// applies no entries.
     pub(crate) queue: AnyMachine,
 }
 
@@ -45,8 +49,8 @@ pub type ReadEntry<'a> = dyn FnMut(u64) -> Poll<Option<(u64, Bytes)>> + 'a;
 
 /// Reads the messages of a closed backup snapshot, part by part.
 pub trait BackupReader: Send {
-    /// Skips to a position up to which earlier leaders have read. Returns false if the reader is
-    /// already beyond it.
+    /// Skips to the position `to`, up to which the backup has already read from earlier leaders.
+    /// Returns false if this reader is already beyond that position.
     fn seek(&mut self, to: Position) -> bool;
 
     /// Takes the next messages, in the order in which they would leave the queue, until their size
@@ -62,7 +66,7 @@ pub trait BackupReader: Send {
     ) -> Poll<Option<(Part, Option<Position>)>>;
 }
 
-/// The part of a backup that a reader is filling.
+/// The piece of a backup (a *part*) that a reader is filling with messages.
 #[derive(Default)]
 pub(crate) struct OpenPart {
     /// Where the part begins.
@@ -90,8 +94,9 @@ impl OpenPart {
         });
     }
 
-    /// Returns the finished part and the position of the next one, which `self` then becomes.
-    /// `next_index` is the [`Position::index`] of the next part; `None` if this is the last.
+    /// Returns the finished part and the position of the next one, and resets `self` to an empty
+    /// part at that position. `next_index` is the [`Position::index`] of the next part; `None` if
+    /// this is the last.
     pub(crate) fn finish(&mut self, next_index: Option<u64>) -> (Part, Option<Position>) {
         let part = Part {
             messages: std::mem::take(&mut self.messages),
@@ -194,13 +199,15 @@ impl Base {
         }
     }
 
-    /// Whether the queue may have backup snapshots. A salvage forbids them, because a snapshot
-    /// could then have other messages than a backup has already seen in it.
+    /// Whether the queue may have backup snapshots: it is not deleted, and is not salvaging its log
+    /// after a lost entry. During a salvage, a snapshot could get other messages than a backup has
+    /// already seen in it.
     fn can_keep_backups(&self) -> bool {
         !self.ended && self.salvage_since.is_none()
     }
 
-    /// Releases the snapshots that need a lost log entry, which fails their backups.
+    /// Schedules the release of the backup snapshots that need a lost log entry. Their backups then
+    /// fail.
     pub(crate) fn release_backups_affected_by(&mut self, lost: LostData<'_>) {
         for (&backup, snapshot) in &self.backups {
             let mut indexes = snapshot.queue.held_entries().into_iter().flatten();
@@ -217,8 +224,8 @@ impl Base {
             .any(|snapshot| snapshot.queue.holds(index))
     }
 
-    /// Appends the indexes of the log entries that the queue has freed since the previous call,
-    /// except those that a backup snapshot still needs.
+    /// Appends to `out` the indexes of the log entries that have lost their last message since the
+    /// previous call, except those that a backup snapshot still needs.
     #[inline]
     pub(crate) fn take_freed(&mut self, out: &mut Vec<u64>) {
         self.live_entries.take_freed(out);
@@ -233,8 +240,8 @@ impl Base {
         snapshot.is_closed.then(|| snapshot.queue.read_backup())
     }
 
-    /// Called on the base of a backup snapshot: returns a reader of its dead letters, followed by
-    /// `messages`.
+    /// Returns a reader of a backup snapshot: first its dead letters, then `messages`. `self` must
+    /// be the base of the snapshot's own machine.
     pub fn backup_reader(
         &self,
         messages: impl Iterator<Item = SavedMessage> + Send + 'static,
@@ -255,7 +262,8 @@ impl Base {
         })
     }
 
-    /// Adds a message from a backup as a dead letter, if it was one. Returns whether it was.
+    /// If a message from a backup was a dead letter that waited to be forwarded, adds it to the
+    /// dead letters and returns true. Does nothing and returns false for any other message.
     pub fn restore_dead_letter(&mut self, log_ref: LogRef, state: &Restore) -> bool {
         let Some(reason) = u8::try_from(state.reason).ok().and_then(Reason::decode) else {
             return false;
@@ -328,7 +336,8 @@ fn close_backup(machine: &mut impl Rules, backup: u64) {
 
 /// Drops a backup's snapshot, and frees the log entries that nothing else needs.
 fn release_backup(machine: &mut impl MessageMachine, backup: u64) {
-    // The snapshot filters the freed entries one last time, so that none is freed twice.
+    // Take the freed entries while the snapshot still exists. Those that it holds are filtered out
+    // here and added below, so that no entry is freed twice.
     let mut freed = Vec::new();
     machine.take_freed(&mut freed);
 
@@ -347,7 +356,8 @@ fn release_command(backup: u64) -> ChangeBackup {
     }
 }
 
-/// Passes a message from a backup to the machine, unless the machine has received it before.
+/// Restores a message from a backup: passes it to the machine, with its deadlines converted to the
+/// queue's time. Ignores it if the machine has received it before.
 #[cold]
 pub(crate) fn restore_message(
     machine: &mut impl Rules,
@@ -355,8 +365,9 @@ pub(crate) fn restore_message(
     state: &Restore,
 ) -> Verdict {
     let base = machine.base();
-    // A floor would cover an earlier message that was refused, and a resumed restore would then
-    // take that message for stored. Older format versions still set one.
+    // Numbers below an origin's `floor` count as received. That would include an earlier message
+    // that was refused, which a resumed restore would then wrongly skip. So no floor is set, except
+    // in older format versions.
     let floor = if base.stamp().version >= version::EXACT_RESTORES {
         0
     } else {

@@ -10,17 +10,20 @@ pub struct Bounds {
     /// back while many have expired: see
     /// [`Rules::next_entry`](super::Rules::next_entry).
     pub expired_max: usize,
-    /// With more dead letters than this, clients' publishes are throttled.
+    /// With more dead-lettered messages than this waiting to be forwarded, clients' publishes are
+    /// throttled.
     pub dead_letters_throttled: u32,
-    /// With this many dead letters, a queue that has a length limit refuses clients' publishes.
+    /// With this many dead-lettered messages waiting to be forwarded, a queue that has a length
+    /// limit refuses clients' publishes.
     pub dead_letters_max: u32,
-    /// How many dead letters one target may leave unanswered.
+    /// The most dead letters that may be in flight to one target queue: sent, and not yet confirmed
+    /// or refused.
     pub window: u32,
-    /// How many bytes of dead letters one target may leave unanswered. All targets together may
-    /// have twice as much.
+    /// The most bytes of dead letters that may be in flight to one target queue. All targets
+    /// together may have twice as much.
     pub window_bytes: u32,
-    /// A stream knows this many producers' names, and as many stored offsets. It forgets those that
-    /// were written longest ago.
+    /// A stream remembers at most this many named producers, and as many stored offsets. Beyond
+    /// that, it forgets those that were written longest ago.
     pub names_max: usize,
 }
 

@@ -1,4 +1,5 @@
-//! A queue's messages as an operator browses them: in order, and whatever their state.
+//! The types with which an operator browses a queue: pages of messages in order, whether they are
+//! ready, unacked or delayed.
 
 use std::ops::Range;
 

@@ -1,4 +1,5 @@
-//! How far a queue's time is behind the time that the nodes agree on.
+//! How far a queue's time, which is the timestamp of its log entries, is behind the *agreed time*:
+//! the time on which most nodes' clocks agree.
 //!
 //! A lag arises while the nodes' clocks disagree: see `cluster/src/group/clock.rs`. Durations are
 //! not affected by it. Points in time that come from outside the queue, or leave it, have to be
@@ -18,7 +19,7 @@ const SAME_TIME_MS: u64 = 10_000;
 pub struct ClockLag {
     /// The current lag; `None` while the nodes agree on no time.
     lag_ms: Option<u64>,
-    /// The timestamp of the first entry that has ever lagged.
+    /// The timestamp of the first log entry that has ever lagged behind the agreed time.
     first_began_ms: Option<u64>,
     /// The timestamp of the entry with which the latest lag has ended; 0 if none has.
     last_ended_ms: u64,
@@ -35,7 +36,8 @@ impl Default for ClockLag {
 }
 
 impl ClockLag {
-    /// Records the lag of the entry with the timestamp `now_ms`, and of those after it.
+    /// Records how far the log entry with the timestamp `now_ms`, and those after it, lag behind
+    /// the time that the nodes agree on.
     pub(super) fn record(&mut self, recorded: queue::ClockLag, now_ms: u64) {
         let has_lagged = self.lag_ms != Some(0) || recorded.follows_correction;
         if recorded.follows_correction {
@@ -49,19 +51,21 @@ impl ClockLag {
         self.lag_ms = recorded.lag_ms;
     }
 
-    /// Notes that a message from a backup has a timestamp that has lagged, and that its age counts
-    /// from `age_start_ms`.
+    /// Widens the recorded period of lag for a message from a backup. Its timestamp `stamp_ms` was
+    /// behind the real time, so its age counts from `age_start_ms`.
     pub(crate) fn restore(&mut self, stamp_ms: u64, age_start_ms: u64) {
         self.first_began_ms = Some(self.first_began_ms.unwrap_or(stamp_ms).min(stamp_ms));
         self.last_ended_ms = self.last_ended_ms.max(age_start_ms);
     }
 
-    /// The lag of the last entry; `None` if the nodes agreed on no time when it was proposed.
+    /// How many milliseconds the last log entry's timestamp is behind the time that the nodes agree
+    /// on; `None` if they agreed on no time when it was proposed.
     pub fn lag_ms(self) -> Option<u64> {
         self.lag_ms
     }
 
-    /// Converts a time of the queue to the agreed time, as far as the lag is known.
+    /// Converts a timestamp of the queue's log to the time that the nodes agree on, by adding the
+    /// current lag if that is known.
     pub fn to_agreed_ms(self, queue_ms: u64) -> u64 {
         queue_ms.saturating_add(self.lag_ms.unwrap_or(0))
     }

@@ -1,5 +1,7 @@
 //! The commands of sessions that all machines treat alike: starting and cancelling consumers,
-//! credit, counts and deletion.
+//! credit, requests for message counts, and deletion of the queue.
+//!
+//! `slot` is the session's index in the machine, and `seq` the sequence number of its command.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +12,8 @@ use super::recent_keys::RecentKeys;
 use super::sessions::disconnect;
 use super::{Base, Effect, Leaving, Malformed, Rules, TakeBack, Verdict};
 
-/// Applies a session's command that the machine does not handle itself.
+/// Applies a session's command that works the same in all kinds of machine, such as starting a
+/// consumer or deleting the queue.
 ///
 /// # Errors
 ///
@@ -49,7 +52,9 @@ pub(crate) fn apply_shared_command(
             cancel_consumer(machine, slot, &request, out);
         }
         Command::Delete(request) => delete(machine, slot, seq, &request, out),
-        // Only a stream that is not deleted takes bundles, and it handles them itself.
+        // A bundle is a batch of messages from the stream protocol. A stream that is not deleted
+        // handles it before this point. So a deleted queue refuses it here, and for any other queue
+        // it is malformed.
         Command::Append { payload, .. } => {
             if base.ended && Stored::decode(payload).is_ok() {
                 return Ok(Verdict::Refused);
@@ -61,8 +66,8 @@ pub(crate) fn apply_shared_command(
     Ok(Verdict::Accepted)
 }
 
-/// Replies again to a session's command that was applied before, and that the machine does not
-/// handle itself.
+/// Repeats the reply to a command that a session has resent although it was applied already. Covers
+/// the commands that work the same in all kinds of machine.
 ///
 /// # Errors
 ///
@@ -98,8 +103,9 @@ pub fn repeat_shared_reply(
     Ok(())
 }
 
-/// Answers a request for counts. Answers the commands that concern individual messages as a machine
-/// does that hands no message over.
+/// Answers a command without changing the machine. A request for counts gets the real counts.
+/// Commands about individual messages get the answers of a machine that delivers none: a basic.get
+/// finds nothing, a purge removes nothing, and settlements are ignored.
 fn answer_without_change(
     machine: &impl Rules,
     slot: u32,
@@ -126,14 +132,15 @@ fn answer_without_change(
     Ok(())
 }
 
-/// The reply to a request to start a consumer that was applied before.
+/// Rebuilds the reply to a request to start a consumer, when the session resends that request after
+/// it was applied.
 fn repeated_attach_reply(base: &Base, slot: u32, attach: &queue::Attach) -> ReplyKind {
     if let Some(consumer) = base.consumer_slot(slot, attach.consumer) {
         return attached_reply(&base.consumers.get(consumer).attach);
     }
 
-    // The consumer does not exist: it was refused, or was cancelled after it had started. Its
-    // session still waits if the queue has cancelled it, because its node was unreachable.
+    // The consumer does not exist: it was refused, or it had started and was then cancelled. If the
+    // queue cancelled it because its node was unreachable, its session still waits for this reply.
     let would_start =
         !base.ended && attach.holder.is_none() && base.consumers.admits(attach.exclusive);
     if would_start {
@@ -144,7 +151,8 @@ fn repeated_attach_reply(base: &Base, slot: u32, attach: &queue::Attach) -> Repl
     }
 }
 
-/// The reply to a request to delete the queue that was applied before.
+/// Rebuilds the reply to a request to delete the queue, when the session resends that request after
+/// it was applied.
 fn repeated_delete_reply(machine: &impl Rules, delete: &queue::Delete) -> ReplyKind {
     let base = machine.base();
     if base.ended {
@@ -181,7 +189,9 @@ fn attach_consumer(
         return ReplyKind::AttachRefused(queue::AttachRefused { exclusive: false });
     }
 
-    // A bridge consumes from one session at a time: the one with the newest epoch.
+    // A shovel, a federation link or a client that resumes its deliveries consumes from one session
+    // at a time: the one with the newest lease epoch. An older one is refused here, and the rivals
+    // of a newer one are disconnected below.
     let mut rival_epochs = BTreeMap::new();
     let mut is_superseded = false;
     if let Some(holder) = attach.holder {
@@ -211,7 +221,8 @@ fn attach_consumer(
     reply
 }
 
-/// The reply that confirms the start of a consumer. For a stream it has the first offset.
+/// The reply that confirms the start of a consumer. For a stream, it includes the offset at which
+/// the consumer begins.
 fn attached_reply(attach: &queue::Attach) -> ReplyKind {
     let offset = match attach.from.and_then(|from| from.at) {
         Some(At::Offset(offset)) => Some(offset),
@@ -221,8 +232,9 @@ fn attached_reply(attach: &queue::Attach) -> ReplyKind {
 }
 
 impl Base {
-    /// Whether the queue is deleted if its present consumers end. A bridge's consumer does not
-    /// count, because it ends whenever the bridge moves.
+    /// Whether the queue is auto-deleted if its present consumers end. The consumer of a shovel or
+    /// a federation link does not count, because it ends whenever the shovel or link moves to
+    /// another node.
     pub(crate) fn may_auto_delete(&self) -> bool {
         self.config.auto_delete && self.consumers.has_client()
     }
@@ -264,11 +276,12 @@ fn cancel_consumer(
     }
 }
 
-/// Deletes the queue if it has no consumers. Call this after cancelling consumers, if
-/// [`Base::may_auto_delete`] was true before.
+/// Deletes an auto-delete queue if it has no consumers left. Call this after cancelling consumers,
+/// if [`Base::may_auto_delete`] was true before.
 pub(crate) fn end_queue_if_unused(machine: &mut impl Rules, out: &mut Vec<Effect>) {
     let base = machine.base();
-    // A salvage does not know all consumers, and ends the others against their will.
+    // During a salvage (see `loss.rs`) the machine does not know all consumers, and it cancels the
+    // known ones although their clients have not asked for that.
     if base.consumers.len() == 0 && base.salvage_since.is_none() {
         end_queue(machine, out);
     }
@@ -305,8 +318,9 @@ fn delete(
     end_queue(machine, out);
 }
 
-/// Deletes the queue: removes its consumers, and all messages but the dead letters. The sessions
-/// stay with their sequence numbers, so that their commands are still answered.
+/// Deletes the queue: removes its consumers and its messages. Dead-lettered messages stay until
+/// they are forwarded. The sessions stay with their sequence numbers, so that their commands are
+/// still answered.
 pub(crate) fn end_queue(machine: &mut impl Rules, out: &mut Vec<Effect>) {
     if machine.base().ended {
         return;

@@ -1,4 +1,5 @@
-//! Changes to the queue's settings: those that policies can set.
+//! Applies changes to a queue's settings at run time. Only the settings that policies can set ever
+//! change.
 //!
 //! The queue starts with the settings from its declaration, which every replica knows. Later
 //! settings come through the log, each with a version. The machine ignores versions that are not

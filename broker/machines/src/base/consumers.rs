@@ -1,8 +1,9 @@
 //! A queue's consumers: their credit, and which of them gets the next message.
 //!
-//! Consumers with credit are in a rotation, one rotation for each consumer priority. The first
-//! consumer in the rotation with the highest priority gets the next message. If it still has
-//! credit, it moves to the end of its rotation; otherwise it leaves the rotation.
+//! A consumer has *credit* while its limits allow another delivery. Consumers with credit are in a
+//! *rotation*: a round-robin list, one for each consumer priority. The first consumer in the
+//! rotation with the highest priority gets the next message. If it still has credit, it moves to
+//! the end of its rotation; otherwise it leaves the rotation.
 //!
 //! A cancelled consumer that still has unsettled deliveries remains here, so that its session can
 //! ask for deliveries that it has missed. It is removed when its last delivery is settled. Its
@@ -12,6 +13,12 @@
 //! consumer is the one with the highest priority, and among these the one that was attached first.
 //! In a quorum queue, a new consumer with a higher priority replaces the active one as soon as the
 //! active one has settled its deliveries.
+//!
+//! An *allowance* is a consumer's share of a prefetch limit for the whole channel. A *grant* is the
+//! session's command that replaces a consumer's allowance and AMQP 1.0 link credit, and its *echo*
+//! is the queue's answer. A *mover* is a hidden consumer with which an operator moves messages. A
+//! consumer is *suspended* until its session has told a new leader which messages it holds
+//! (`queue/handover.rs`). A *slot* is a consumer's index in the machine.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -21,8 +28,8 @@ use warren_proto::queue::{Attach, Grant};
 
 use super::slab::Slab;
 
-/// Limits how far the queue sends ahead of a consumer without a prefetch limit: the number of
-/// deliveries that its session has not written to the client's socket.
+/// The most deliveries to a consumer without a prefetch limit that its session may have left to
+/// write to the client's socket. This limits how far the queue sends ahead.
 pub const UNWRITTEN_MAX: u64 = 2_000;
 /// The limit in bytes for a consumer's deliveries that are not written to the socket yet, with or
 /// without a prefetch limit. The queue only knows the number of these deliveries, so it counts each
@@ -54,7 +61,7 @@ pub(crate) struct Consumer {
     in_rotation: bool,
 }
 
-/// A consumer's claim to be the single active one. The greater rank wins.
+/// A consumer's precedence when the single active consumer is chosen. The greater rank wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ConsumerRank {
     /// False for an AMQP 1.0 link that is paused after a timeout, which ranks below all others.
@@ -136,15 +143,15 @@ impl Consumer {
         self.attach.upto.is_none_or(|upto| self.last_id < upto)
     }
 
-    /// Whether the consumer's unsettled deliveries use up its share of the channel's prefetch
-    /// limit.
+    /// Whether the consumer's unsettled deliveries use up its share of the channel's prefetch limit
+    /// (its *allowance*).
     fn is_allowance_used_up(&self) -> bool {
         let allowance = self.attach.allowance;
         allowance.is_some_and(|allowance| self.unsettled >= u64::from(allowance))
     }
 
-    /// Whether the consumer's own prefetch limit and the limits for unwritten deliveries allow
-    /// another delivery.
+    /// Whether another delivery fits into the consumer's own prefetch limit, and into the limits
+    /// for deliveries that are not written to the client's socket yet.
     fn has_prefetch_credit(&self) -> bool {
         // A settled delivery was written to the socket, even if the session has not reported that
         // yet.
@@ -158,21 +165,21 @@ impl Consumer {
         }
     }
 
-    /// Whether the consumer runs with an allowance, and was not told since its last grant that more
-    /// messages are ready.
+    /// Whether the consumer is running, shares its channel's prefetch limit, and has not been told
+    /// since its last credit update that more messages are ready.
     fn is_unnotified(&self) -> bool {
         !self.cancelled && self.attach.allowance.is_some() && !self.attach.more_waits_sent
     }
 
-    /// Whether the answer to the consumer's latest grant has to wait. `has_deliverable` says
-    /// whether the queue has a message that it could deliver.
+    /// Whether the queue must delay its answer to the consumer's latest credit update (grant).
+    /// `has_deliverable` says whether the queue has a message that it could deliver.
     fn must_delay_echo(&self, has_deliverable: bool) -> bool {
-        // The last delivery of a suspended consumer is not known before its session has sent all
-        // receipts.
+        // The number of a suspended consumer's last delivery is not known until its session has
+        // reported all uncommitted deliveries that it got from the previous leader.
         if self.attach.is_suspended {
             return true;
         }
-        // A drain ends only when the consumer gets nothing more.
+        // An AMQP 1.0 drain is answered only when the consumer can get no further message.
         let is_paused = self.is_standby || self.is_allowance_used_up();
         self.attach.drain && has_deliverable && self.has_link_credit() && !is_paused
     }
@@ -205,7 +212,7 @@ pub(crate) struct Consumers {
     /// The round-robin lists of consumers with credit: at most one per priority, highest priority
     /// first.
     rotations: Vec<Rotation>,
-    /// The number of consumers in all rotations.
+    /// The number of consumers that have credit, and so are in one of the `rotations`.
     rotation_len: usize,
     /// The number of consumers for which [`Consumer::is_counted`] is true.
     counted: usize,
@@ -216,11 +223,11 @@ pub(crate) struct Consumers {
     active_consumers: ActiveConsumers,
     /// The slot of the single active consumer, if the queue has one.
     active: Option<u32>,
-    /// Slots of consumers with an allowance whose sessions were not told yet that more messages are
-    /// ready. Can contain slots of removed consumers.
+    /// Slots of the consumers that share a channel's prefetch limit, and whose sessions were not
+    /// told yet that more messages are ready. Can contain slots of removed consumers.
     unnotified: Vec<u32>,
-    /// The slots of the running consumers whose latest grant waits for its answer (its *echo*), by
-    /// their `order`.
+    /// The slots of the running consumers whose latest credit update (grant) the queue still has to
+    /// answer, keyed by the consumer's `order`. The answer is called an *echo*.
     echoes_due: BTreeMap<u64, u32>,
     /// Slots of the consumers that have started, become the single active one or stopped being it,
     /// during this command.
@@ -244,7 +251,8 @@ impl Consumers {
         }
     }
 
-    /// The number of consumers that clients and operators see: without cancelled ones and movers.
+    /// The number of consumers that clients and operators see. It leaves out cancelled consumers,
+    /// and the hidden ones with which operators move messages.
     pub(crate) fn len(&self) -> usize {
         self.counted
     }
@@ -254,8 +262,8 @@ impl Consumers {
         !self.exclusive && (self.counted == 0 || !exclusive)
     }
 
-    /// Starts a consumer, and returns its slot. It joins the end of its rotation, or competes to
-    /// become the single active one.
+    /// Starts a consumer, and returns its slot. The consumer joins the end of the round-robin list
+    /// for its priority, or competes to become the single active consumer.
     pub(crate) fn attach(&mut self, session: u32, attach: Attach) -> u32 {
         let slot = self.insert(Consumer::new(session, attach));
         if self.active_consumers == ActiveConsumers::All || !self.all[slot].is_counted() {
@@ -268,7 +276,8 @@ impl Consumers {
         slot
     }
 
-    /// Stores a new or a restored consumer, without adding it to a rotation. Returns its slot.
+    /// Stores a new or a restored consumer, without adding it to a round-robin list yet. Returns
+    /// its slot.
     pub(crate) fn insert(&mut self, mut consumer: Consumer) -> u32 {
         consumer.order = self.next_order;
         self.next_order += 1;
@@ -312,10 +321,12 @@ impl Consumers {
         // A suspended consumer may hold early deliveries for which it has sent no receipt yet.
         let may_hold_messages = current.unsettled > 0 || current.attach.is_suspended;
         if !is_preempted {
-            // This ends its standby if the consumer that was to replace it has gone.
+            // If the consumer that was to replace the active one has gone, this lets the active one
+            // get messages again.
             self.activate(active);
         } else if may_hold_messages {
-            // It gets nothing more, and is replaced once it has settled its deliveries.
+            // The active consumer gets no more messages, and is replaced once it has settled its
+            // deliveries.
             self.all[active].is_standby = true;
             self.prune_rotations();
         } else {
@@ -338,12 +349,14 @@ impl Consumers {
         self.join_rotation(slot);
     }
 
-    /// Whether this slot holds a consumer that is neither cancelled nor a mover.
+    /// Whether this slot holds a consumer that clients see: one that is not cancelled, and is not
+    /// an operator's hidden consumer for moving messages.
     fn is_counted(&self, slot: u32) -> bool {
         self.all.get(slot).is_some_and(Consumer::is_counted)
     }
 
-    /// The consumers that are neither cancelled nor movers, with their slots.
+    /// The consumers that clients see, with their slots. Leaves out cancelled consumers, and
+    /// operators' hidden consumers for moving messages.
     fn counted_consumers(&self) -> impl Iterator<Item = (u32, &Consumer)> {
         self.all
             .iter()
@@ -358,7 +371,7 @@ impl Consumers {
             .map(|(slot, _)| slot)
     }
 
-    /// Removes consumers without credit from the rotations.
+    /// Removes the consumers without credit from the round-robin lists, and drops the empty lists.
     fn prune_rotations(&mut self) {
         for rotation in &mut self.rotations {
             for &slot in &rotation.slots {
@@ -406,7 +419,8 @@ impl Consumers {
         true
     }
 
-    /// Lets a consumer join or leave its rotation after its credit has changed.
+    /// Adds a consumer to its round-robin list or removes it from there, after its credit has
+    /// changed.
     fn update_rotation(&mut self, slot: u32) {
         let consumer = &self.all[slot];
         if consumer.in_rotation && !consumer.has_credit() {
@@ -415,7 +429,8 @@ impl Consumers {
         self.join_rotation(slot);
     }
 
-    /// Replaces a consumer's credit. An earlier grant is no longer answered.
+    /// Replaces a consumer's credit with that in `grant`: its share of the channel's prefetch limit
+    /// and, for an AMQP 1.0 link, its link credit. The queue no longer answers an earlier grant.
     pub(crate) fn grant(&mut self, slot: u32, grant: &Grant) {
         let consumer = &mut self.all[slot];
         if consumer.cancelled {
@@ -452,16 +467,17 @@ impl Consumers {
         }
     }
 
-    /// Whether [`Consumers::finish_grants`] or [`Consumers::take_active_changes`] may return
-    /// anything.
+    /// Whether a consumer may have to be sent an answer to a credit update, or a change of the
+    /// single active consumer: see [`Consumers::finish_grants`] and
+    /// [`Consumers::take_active_changes`].
     #[inline]
     pub(crate) fn has_credit_reports(&self) -> bool {
         !self.echoes_due.is_empty() || !self.active_changes.is_empty()
     }
 
-    /// Returns the slots of the consumers whose grants are to be answered now. Those that drain
-    /// lose their unused credit. `has_deliverable` says whether the queue has a message that it
-    /// could deliver.
+    /// Returns the slots of the consumers whose credit updates (grants) the queue must answer now.
+    /// AMQP 1.0 links that have asked for a drain lose their unused credit. `has_deliverable` says
+    /// whether the queue has a message that it could deliver.
     pub(crate) fn finish_grants(&mut self, has_deliverable: bool) -> Vec<u32> {
         let finished: Vec<u32> = self
             .echoes_due
@@ -483,8 +499,8 @@ impl Consumers {
         finished
     }
 
-    /// Returns the slots of the consumers that may have to be told whether they are active. Some
-    /// may be removed already.
+    /// Takes the slots of the consumers that may have to be told whether they are the single active
+    /// consumer. Some of these consumers may be removed already.
     pub(crate) fn take_active_changes(&mut self) -> Vec<u32> {
         self.active_changes.dedup();
         std::mem::take(&mut self.active_changes)
@@ -516,15 +532,16 @@ impl Consumers {
         }
     }
 
-    /// Whether a consumer with an allowance may still have to be told that more messages are ready.
+    /// Whether a consumer that shares its channel's prefetch limit may still have to be told that
+    /// more messages are ready.
     #[inline]
     pub(crate) fn has_unnotified(&self) -> bool {
         !self.unnotified.is_empty()
     }
 
-    /// Calls `notify` for every consumer that could get a ready message if its allowance were
-    /// larger, in the order of attachment. A consumer is reported only once until its allowance is
-    /// set again. Call this only while messages are ready.
+    /// Calls `notify` for every consumer that could get a ready message if it had a larger share of
+    /// its channel's prefetch limit, in the order of attachment. A consumer is reported only once
+    /// until its share is set again. Call this only while messages are ready.
     pub(crate) fn notify_more_waits(&mut self, mut notify: impl FnMut(&Consumer)) {
         let all = &mut self.all;
         self.unnotified
@@ -583,7 +600,8 @@ impl Consumers {
         }
     }
 
-    /// Adds a consumer to the end of its rotation if it has credit and is not in the rotation yet.
+    /// Adds a consumer to the end of the round-robin list for its priority, if it has credit and is
+    /// not in that list yet.
     fn join_rotation(&mut self, slot: u32) {
         let consumer = &mut self.all[slot];
         if consumer.in_rotation || !consumer.has_credit() {
@@ -606,8 +624,8 @@ impl Consumers {
         }
     }
 
-    /// Adds a consumer to its rotation, in the order of a snapshot. Returns false if the consumer
-    /// does not exist, has no credit, or is in the rotation already.
+    /// Adds a consumer to the end of its round-robin list while a snapshot is restored. Returns
+    /// false if the consumer does not exist, has no credit, or is in the list already.
     pub(crate) fn restore_to_rotation(&mut self, slot: u32) -> bool {
         let Some(consumer) = self.all.get(slot) else {
             return false;
@@ -628,7 +646,8 @@ impl Consumers {
             .sum()
     }
 
-    /// The epochs of a bridge's consumers, by the slots of their sessions.
+    /// The lease epochs of the consumers of one shovel, federation link or client that resumes its
+    /// deliveries, by the slots of their sessions.
     pub(crate) fn bridge_epochs(&self, bridge: u64) -> BTreeMap<u32, u64> {
         let mut epochs = BTreeMap::new();
         for (_, consumer) in self.all.iter() {
@@ -641,7 +660,9 @@ impl Consumers {
         epochs
     }
 
-    /// Whether any running consumer belongs to a client, and not to a bridge or a mover.
+    /// Whether any running consumer belongs to an ordinary client. That excludes an operator's
+    /// consumer for moving messages, and consumers with a lease `holder`, such as those of shovels
+    /// and federation links.
     pub(crate) fn has_client(&self) -> bool {
         self.counted_consumers()
             .any(|(_, consumer)| consumer.attach.holder.is_none())
@@ -652,8 +673,8 @@ impl Consumers {
         self.rotation_len > 0
     }
 
-    /// The position of the rotation that gets the next message: the one with the highest priority.
-    /// `None` if no consumer has credit.
+    /// The position in `rotations` of the round-robin list that gets the next message: the one with
+    /// the highest priority. `None` if no consumer has credit.
     #[inline]
     pub(crate) fn next_rotation(&self) -> Option<usize> {
         self.rotations
@@ -661,7 +682,8 @@ impl Consumers {
             .position(|rotation| !rotation.slots.is_empty())
     }
 
-    /// Makes a mover with credit the first of its rotation, and returns that rotation's position.
+    /// Finds a *mover* with credit, which is an operator's hidden consumer for moving messages, and
+    /// makes it the first of its round-robin list. Returns that list's position in `rotations`;
     /// `None` if no mover has credit.
     pub(crate) fn bring_mover_forward(&mut self) -> Option<usize> {
         // Movers are not counted, so there is none if all consumers are.
@@ -678,9 +700,9 @@ impl Consumers {
         None
     }
 
-    /// Records a delivery of `len` bytes to the first consumer of the rotation at this position,
-    /// which then moves to the end of the rotation or leaves it. Returns that consumer with its
-    /// slot.
+    /// Records a delivery of `len` bytes to the first consumer of the round-robin list at the
+    /// position `rotation`. That consumer moves to the end of the list, or leaves it if its credit
+    /// is used up. Returns the consumer with its slot.
     #[inline]
     pub(crate) fn record_delivery(&mut self, rotation: usize, len: u32) -> (u32, &Consumer) {
         let slots = &mut self.rotations[rotation].slots;
@@ -720,7 +742,8 @@ impl Consumers {
                 return Some(self.all.remove(slot).attach.consumer);
             }
         } else if consumer.is_standby {
-            // It may be the active consumer, whose replacement has waited for this.
+            // This may be the single active consumer, which can be replaced now that it has settled
+            // all its deliveries.
             if consumer.unsettled == 0 {
                 self.choose_active();
             }
@@ -752,7 +775,7 @@ impl Consumers {
     }
 
     /// The consumer in this slot. Panics if there is none. Changing its credit through this
-    /// reference does not update the rotations.
+    /// reference does not update the round-robin lists.
     pub(crate) fn get_mut(&mut self, slot: u32) -> &mut Consumer {
         &mut self.all[slot]
     }
@@ -765,7 +788,7 @@ impl Consumers {
         all
     }
 
-    /// The slots of all consumers in the rotations, in the order in which they get the next
+    /// The slots of all consumers with credit, in the round-robin order in which they get the next
     /// messages.
     pub(crate) fn rotation(&self) -> impl Iterator<Item = u32> {
         self.rotations
@@ -773,7 +796,7 @@ impl Consumers {
             .flat_map(|rotation| rotation.slots.iter().copied())
     }
 
-    /// The number of consumers in all rotations, which are those with credit.
+    /// The number of consumers that have credit, and so are in a round-robin list.
     pub(crate) fn rotation_len(&self) -> usize {
         self.rotation_len
     }

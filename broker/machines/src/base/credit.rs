@@ -1,22 +1,25 @@
 //! What the queue tells consumers about their credit: the answer to a grant, and whether they are
-//! active.
+//! the single active consumer.
 //!
-//! A grant bounds the number of the last delivery that a consumer may get, in two ways. Link credit
-//! names that number. An allowance, like a prefetch limit, names its distance from the settled
-//! deliveries, so that a worker's acknowledgement needs no further command.
+//! A *grant* is a session's command that replaces a consumer's credit. It limits the consumer's
+//! deliveries in two ways. AMQP 1.0 link credit names the number of the last permitted delivery. An
+//! *allowance*, the consumer's share of its channel's prefetch limit, names how many deliveries may
+//! be unsettled, so that an acknowledgement frees credit without a further command.
 //!
-//! An answer can be due long after its grant was applied: a drain waits while ready messages are
-//! held up, by a handover or by the bound on unwritten deliveries. So it is not the reply to a
-//! command. Like a delivery, it is sent when it is due and repeated by a resync.
+//! An answer can be due long after its grant was applied. A drain waits while ready messages cannot
+//! be delivered, because a new leader is still taking over (`queue/handover.rs`) or too many
+//! deliveries are not written to the socket yet. So the answer is not the reply to a command. Like
+//! a delivery, it is sent when it is due, and repeated when the session asks for what it has
+//! missed.
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 
 use super::{Base, Effect};
 
 impl Base {
-    /// Reports changes of the single active consumer, and answers the grants that are finished.
-    /// `backlog` is the number of ready messages, and `has_deliverable` says whether one of them
-    /// may be delivered now.
+    /// Tells consumers about changes of the single active consumer, and answers the credit updates
+    /// (grants) whose answers are due. `backlog` is the number of ready messages, and
+    /// `has_deliverable` says whether one of them may be delivered now.
     #[inline]
     pub(crate) fn report_credits(
         &mut self,
@@ -48,7 +51,8 @@ impl Base {
         }
     }
 
-    /// Answers a consumer's latest grant, if that asks for an answer and is finished.
+    /// Sends the answer to a consumer's latest credit update (grant). Does nothing if the grant
+    /// wants no answer, or its answer still has to wait. `backlog` is the number of ready messages.
     pub(crate) fn report_granted(&self, slot: u32, backlog: u64, out: &mut Vec<Effect>) {
         let consumer = self.consumers.get(slot);
         if consumer.attach.echo > 0 && !consumer.attach.is_echo_due {

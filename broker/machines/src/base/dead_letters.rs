@@ -1,5 +1,6 @@
-//! The queue's dead letters that were not delivered to all their target queues yet. Their log
-//! entries are kept until then, also if the queue is deleted.
+//! The queue's *dead letters*: the messages that this queue has dead-lettered, and has not
+//! forwarded to all their target queues yet. Their log entries are kept until then, also if the
+//! queue is deleted.
 //!
 //! The leader sends them: see `node/replicas/src/queue/dead_letters.rs`.
 
@@ -51,7 +52,7 @@ impl Reason {
     }
 }
 
-/// A dead letter that was not delivered to all its target queues yet.
+/// A message that this queue has dead-lettered, and has not forwarded to all its target queues yet.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct DeadLetter {
     /// Where the message is in the log.
@@ -66,7 +67,8 @@ pub struct DeadLetter {
     pub modified: Option<Modified>,
 }
 
-/// Where a dead letter goes: the queue's settings at the time of its death.
+/// Where a dead letter is sent. The route is taken from the queue's settings at the time when the
+/// message is dead-lettered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Route {
     /// The dead-letter exchange; `None` means the exchange that the message was published to.
@@ -75,8 +77,8 @@ pub struct Route {
     pub routing_key: Option<RoutingKey>,
     /// Whether the dead letter is sent again if a target refuses it.
     pub is_at_least_once: bool,
-    /// For a message that has died in a protocol's store, which stands for many queues: the name of
-    /// the queue in which it has died.
+    /// The name of the queue that has dead-lettered the message. Only set by a protocol's store,
+    /// such as MQTT's, whose one machine stands for many queues.
     pub queue: Option<QueueName>,
 }
 
@@ -103,19 +105,20 @@ impl Base {
         self.dead_letters.get(number)
     }
 
-    /// The number of dead letters that not all of their targets have yet.
+    /// The number of dead-lettered messages that have not reached all their target queues yet.
     #[inline]
     pub fn dead_letters_len(&self) -> u64 {
         self.dead_letters.len() as u64
     }
 
-    /// Whether any dead letter has yet to reach one of its targets.
+    /// Whether any dead-lettered message has yet to reach one of its target queues.
     #[inline]
     pub fn has_dead_letters(&self) -> bool {
         self.dead_letters.len() > 0
     }
 
-    /// Whether so many dead letters wait that clients' publishes are to be throttled.
+    /// Whether so many dead-lettered messages wait to be forwarded that clients' publishes must be
+    /// throttled.
     #[inline]
     pub fn throttles_publishes(&self) -> bool {
         self.dead_letters_len() > self.config.bounds.dead_letters_throttled.into()
@@ -155,7 +158,8 @@ impl DeadLetter {
     }
 }
 
-/// The dead letters in the order in which they were added.
+/// The dead-lettered messages that a queue still has to forward, numbered in the order in which
+/// they were added.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) struct DeadLetters {
     by_number: BTreeMap<u64, DeadLetter>,
@@ -218,7 +222,8 @@ impl DeadLetters {
         letters
     }
 
-    /// Removes the routes that no dead letter has any more, in the gap around a `removed` number.
+    /// Removes the routes that no dead letter uses any more. Only looks at the gap between the
+    /// remaining dead letters on both sides of the number `removed`.
     fn remove_unused_routes(&mut self, removed: u64) {
         let before = self.by_number.range(..removed).next_back();
         let gap_start = before.map_or(0, |(number, _)| *number) + 1;
@@ -273,7 +278,8 @@ impl DeadLetters {
         self.by_number.values().map(|letter| letter.log_ref.index)
     }
 
-    /// Recounts the sizes of dead letters that were read from a snapshot, and checks them.
+    /// Recomputes the size totals of the dead letters after they were read from a snapshot, and
+    /// validates their numbers and routes.
     ///
     /// # Errors
     ///

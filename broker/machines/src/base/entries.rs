@@ -1,5 +1,8 @@
 //! Applies the batches of a log entry: each command of a session once and in order, and the
 //! leader's own *system* commands.
+//!
+//! A *batch* is a run of consecutively numbered commands of one session. A *salvage* is the replay
+//! of the log after a lost entry: see `loss.rs`.
 
 use std::ops::Range;
 
@@ -17,7 +20,7 @@ use super::{
 /// # Panics
 ///
 /// If the machine's message counts do not add up. That stops the replica before the entry's effects
-/// are performed and before any freed entry is deleted.
+/// are carried out and before any freed entry is deleted.
 pub(crate) fn close(machine: &mut impl MessageMachine, index: u64, payload: &[u8]) {
     machine.base_mut().live_entries.close();
     machine.close_entry(index, payload);
@@ -32,7 +35,8 @@ pub(crate) fn close(machine: &mut impl MessageMachine, index: u64, payload: &[u8
     );
 }
 
-/// Applies batches of the log entry at `index`, which must be open. Counts malformed ones.
+/// Applies command batches of the log entry at `index`, for which `open_entry` must have been
+/// called. Counts the malformed batches.
 pub(crate) fn apply_batches<'a>(
     machine: &mut impl MessageMachine,
     index: u64,
@@ -84,8 +88,8 @@ fn apply_session_batch(
     for seq in batch.first_seq..end_seq {
         result = match commands.next() {
             Some(Ok(command)) if is_salvage && !loss::is_salvaged(&command) => Ok(()),
-            // A salvage accepts gaps, so it cannot tell a repeated publish from one that fills a
-            // gap.
+            // A salvage accepts gaps in the sequence numbers, so it cannot tell a repeated publish
+            // from one that fills a gap. It applies both.
             Some(Ok(command)) if seq > last_seq || is_salvage => {
                 apply_new_command(machine, index, batch, slot, seq, command, out)
             }
@@ -107,7 +111,8 @@ fn apply_session_batch(
     let upto = last_seq.max(end_seq - 1);
     base.sessions[slot].last_seq = upto;
 
-    // An answer during a salvage would also confirm the publishes in a gap.
+    // No answer is sent during a salvage, because `Applied` would also confirm the publishes that
+    // were in a lost entry.
     if !is_salvage {
         base.report_refused(slot, out);
         machine.remind_session(slot, out);
@@ -173,7 +178,7 @@ impl Base {
         }
     }
 
-    /// Repeats the refusals that the session may not have received. Must precede
+    /// Repeats to a session the refusals of publishes that it may not have received. Must precede
     /// [`Effect::Applied`] and [`Effect::Gap`], which would otherwise confirm the refused
     /// publishes.
     ///
@@ -254,8 +259,8 @@ fn apply_new_command(
     Ok(())
 }
 
-/// Applies a batch of system commands, up to the first malformed one. They have no sequence
-/// numbers, because applying them twice does no harm.
+/// Applies a batch of the leader's own (*system*) commands, up to the first malformed one. They
+/// have no sequence numbers, because applying them twice does no harm.
 fn apply_system_batch(
     machine: &mut impl MessageMachine,
     index: u64,
@@ -281,7 +286,8 @@ fn apply_system_batch(
     Ok(())
 }
 
-/// Applies a system command that all machines treat alike.
+/// Applies one of the leader's own (*system*) commands that works the same in all kinds of machine,
+/// such as ending a session or changing the settings.
 ///
 /// # Errors
 ///
@@ -302,7 +308,7 @@ pub fn apply_shared_system_command(
             let slots = machine.base().node_session_slots(node, incarnation);
             sessions::disconnect(machine, slots, out);
         }
-        // Everything that is due was done before the entry's batches.
+        // A tick only advances the time, and `open_entry` has already handled what was due.
         Command::Tick => {}
         Command::ClockLag(recorded) => {
             let base = machine.base_mut();

@@ -23,12 +23,14 @@ impl Effect {
         Self::reply(session, 0, kind)
     }
 
-    /// The notice that more messages are ready than a consumer's allowance lets through.
+    /// The notice that more messages are ready than a consumer's share of its channel's prefetch
+    /// limit lets through.
     pub(crate) fn more_waits(session: SessionId, consumer: u32) -> Self {
         Self::notice(session, ReplyKind::MoreWaits(queue::MoreWaits { consumer }))
     }
 
-    /// The answer to a session's read. Without `stats`, the session has to send a command instead.
+    /// The answer to a request that the leader handles without a log entry (a *read*). If `stats`
+    /// is `None`, the session has to repeat the request as a command.
     pub fn answer(session: SessionId, read: &queue::Read, stats: Option<queue::Stats>) -> Self {
         let number = read.number;
         Self::notice(
@@ -64,8 +66,8 @@ impl Effect {
         }
     }
 
-    /// Adds the effect to its session's events. `payload` is the publish payload at
-    /// [`Effect::log_ref`].
+    /// Adds the effect to `events`, the message that goes to the effect's session. For a delivery,
+    /// `payload` is the publish payload at [`Effect::log_ref`].
     #[inline]
     pub fn add_to(self, events: &mut Events, payload: Bytes) {
         match self {

@@ -1,8 +1,10 @@
-//! The one way out of a queue, and the balance that follows from it.
+//! The only way to remove a message from a queue, and the check that no message disappears
+//! otherwise.
 //!
 //! A message's log entry is released only together with a reason, and each reason is counted. After
-//! every entry the machine asserts its [`Balance`], so a message that went any other way stops the
-//! replica before the entry is deleted.
+//! every entry the machine asserts its [`Balance`]: all messages that it took in are still there or
+//! were counted as gone. So a message that disappeared in any other way stops the replica before
+//! its log entry is deleted.
 
 use serde::{Deserialize, Serialize};
 use warren_proto::record::Exit;
@@ -24,7 +26,7 @@ pub struct Balance {
     pub waiting: u64,
     /// Messages that are delivered and not settled.
     pub unsettled: u64,
-    /// Dead letters that not all of their targets have yet.
+    /// Dead-lettered messages that have not reached all their target queues yet.
     pub on_its_way: u64,
     /// Messages that have left the queue, by reason.
     pub gone: Gone,
@@ -35,15 +37,15 @@ pub struct Balance {
 pub enum Leaving<'a> {
     /// The message at this place in the log.
     One(LogRef),
-    /// All messages but a few.
+    /// All of the queue's messages except those in `kept`.
     AllBut {
         /// The number of messages that leave.
         count: u64,
         /// The log index of each message that stays.
         kept: &'a [u64],
     },
-    /// This many messages that the live entries do not count: a stream's, and those that were never
-    /// stored.
+    /// This many messages that `LiveEntries` does not count: a stream's messages, and those that
+    /// were never stored.
     Untracked(u64),
 }
 
@@ -136,7 +138,8 @@ impl Balance {
 }
 
 impl Base {
-    /// Gives access to the only way in which messages may leave the queue.
+    /// Borrows the state that is needed to remove or dead-letter messages. Messages may leave the
+    /// queue only through the result.
     #[inline]
     pub fn exits(&mut self) -> Exits<'_> {
         let Self {

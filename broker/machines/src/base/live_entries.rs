@@ -3,6 +3,9 @@
 //!
 //! Messages of the same entry are often removed one after the other, so removals are collected and
 //! subtracted together.
+//!
+//! An entry is *live* while it holds a message, and is *freed* when it loses its last one. The
+//! *open* entry is the one that is being applied.
 
 use super::block_map::BlockMap;
 
@@ -19,7 +22,8 @@ pub struct LiveEntries {
     had_messages: bool,
     /// Removed messages that were not yet subtracted from `counts`.
     removed: EntryCount,
-    /// The indexes of the entries that have lost their last message, until they are taken.
+    /// The indexes of the entries that have lost their last message, until `take_freed` returns
+    /// them.
     freed: Vec<u64>,
 }
 
@@ -74,7 +78,8 @@ impl LiveEntries {
         self.had_messages = true;
     }
 
-    /// Counts one more message in the entry at `index`, which must be live or being applied.
+    /// Counts one more message in the log entry at `index`. That entry must hold a message already,
+    /// or be the one that is being applied.
     pub fn add_to(&mut self, index: u64) {
         if index == self.open.index {
             self.add();
@@ -146,8 +151,8 @@ impl LiveEntries {
         }
     }
 
-    /// Finishes the entry that is being applied. The read methods are not accurate between the
-    /// start of an entry and this call.
+    /// Finishes the entry that is being applied. Queries such as `is_live` and `len` are not
+    /// accurate between the start of an entry and this call.
     pub(crate) fn close(&mut self) {
         self.flush();
         let EntryCount { index, messages } = std::mem::take(&mut self.open);
@@ -159,7 +164,7 @@ impl LiveEntries {
         self.had_messages = false;
     }
 
-    /// Adds messages to an entry that is not open.
+    /// Counts more messages in a log entry other than the one that is being applied.
     pub(crate) fn add_to_closed(&mut self, index: u64, messages: u32) {
         let before = self.counts.get(index).copied().unwrap_or(0);
         self.counts.insert(index, before.saturating_add(messages));

@@ -20,10 +20,12 @@ use warren_proto::record::{Command, Exit, NumberRange, for_intact_commands, is_i
 
 use super::{Base, Effect, LogEntry, LogRef, MessageMachine, Rules, entries, sessions};
 
-/// A log entry makes far fewer than 2 to the power of this many dead letters, on average.
+/// A log entry dead-letters far fewer than 2 to the power of this many messages, on average. So a
+/// log index shifted left by these bits is above all dead-letter numbers used until then.
 const DEAD_LETTERS_PER_ENTRY_BITS: u32 = 20;
 
-/// What a queue has lost since it was created.
+/// The log entries and messages that a queue has lost since it was created, because no replica had
+/// an intact copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Losses {
     /// The number of log entries of which no whole copy was left.
@@ -76,20 +78,23 @@ impl LostData<'_> {
 }
 
 impl Base {
-    /// Begins to salvage, because the entry at `index` is lost before it was applied.
+    /// Records that the log entry at `index` was lost before it was applied, and begins a
+    /// *salvage*: the machine takes the publishes from the following entries, and ignores most
+    /// other commands of sessions.
     pub fn apply_lost(&mut self, index: u64) {
         if self.salvage_since != Some(index) {
             self.losses.entries += 1;
         }
         self.salvage_since.get_or_insert(index);
 
-        // Targets drop a dead letter whose number they know, so skip all numbers that the lost
-        // entry may have used.
+        // A target queue drops a dead letter whose number it has seen before, so skip all numbers
+        // that the lost entry may have used.
         self.dead_letters
             .skip_to(index << DEAD_LETTERS_PER_ENTRY_BITS);
     }
 
-    /// Whether this system command ends a salvage, because it reports the loss that began it.
+    /// Whether this command of the leader ends the salvage of the log, because it reports the lost
+    /// entry with which the salvage began.
     pub(crate) fn is_salvage_ended_by(&self, command: &Command<'_>) -> bool {
         let Some(first_lost) = self.salvage_since else {
             return false;
@@ -102,7 +107,8 @@ impl Base {
     }
 }
 
-/// Begins to salvage, and applies the commands of an entry that are outside its `holes`.
+/// Applies the commands of a damaged log entry that are outside its lost byte ranges, `holes`. This
+/// begins a salvage of the log, as a wholly lost entry does.
 pub(crate) fn apply_partial(
     machine: &mut impl MessageMachine,
     meta: &Meta,
@@ -123,8 +129,8 @@ pub(crate) fn apply_partial(
     entries::close(machine, meta.index, payload);
 }
 
-/// Whether a salvage applies this command of a session. Calls are applied, so a call must never
-/// name a message by its number.
+/// Whether this command of a session is still applied while the machine salvages the log after a
+/// lost entry. `Call` commands are, so a call must never name a message by its number.
 #[inline]
 pub(crate) fn is_salvaged(command: &Command<'_>) -> bool {
     matches!(
@@ -152,7 +158,8 @@ pub(crate) fn has_messages_in(
         || backups.any(|snapshot| snapshot.queue.has_messages_in(index, holes))
 }
 
-/// Ends a salvage, and with it all sessions: the salvage has ignored some of their commands.
+/// Ends the salvage of the log after a lost entry. This ends all sessions too, because the salvage
+/// has ignored some of their commands.
 fn end_salvage(machine: &mut impl Rules, out: &mut Vec<Effect>) {
     let sessions = machine.base().sessions();
     let processes: BTreeSet<_> = sessions
@@ -177,7 +184,7 @@ pub(crate) fn remove_parts(
         .map(|hole| hole.first as usize..hole.first.saturating_add(hole.len.into()) as usize)
         .collect();
 
-    // The entry that began a salvage was counted then.
+    // If this entry began the current salvage, `apply_lost` has counted it already.
     if machine.base().salvage_since != Some(index) && has_messages_in(machine, index, &holes) {
         machine.base_mut().losses.entries += 1;
     }

@@ -1,4 +1,7 @@
 //! The interface through which a replica or a transient queue uses its machine, whatever its kind.
+//!
+//! A *protocol's store* is a hidden queue with its own state machine, such as the one that keeps
+//! MQTT sessions. A log entry is *live* while it holds a message that is still needed.
 
 use std::any::Any;
 use std::mem::size_of;
@@ -14,17 +17,19 @@ use super::{
     commands, entries, loss, merge_ranges, sessions, snapshot,
 };
 
-/// Messages that their message groups hold up reduce the demand only beyond this number. Until
-/// then, messages with other keys may arrive for the idle consumers.
+/// How many messages may be blocked by their message groups before they reduce the consumers'
+/// demand that the queue reports. Below this number, the queue still asks for messages, because
+/// ones with other keys could go to the idle consumers.
 const HELD_UP_MAX: u64 = 1_000;
 /// The approximate size of a de-duplication key in a snapshot, in bytes.
 const KEY_SNAPSHOT_BYTES: u64 = 24;
 
-/// A machine of any kind: a queue, a stream or a protocol's store.
+/// A boxed state machine of any kind: that of a queue, of a stream, or of a protocol's store such
+/// as MQTT's.
 pub type AnyMachine = Box<dyn MessageMachine>;
 
-/// A whole machine: its [`Rules`] together with the code that all machines share. Every type that
-/// implements `Rules` and `Clone` implements this trait.
+/// A complete queue state machine: the [`Rules`] of its kind together with the code that all kinds
+/// share. Every type that implements `Rules` and `Clone` implements this trait.
 pub trait MessageMachine: Rules {
     /// Creates an empty machine with the settings from the queue's declaration.
     fn new(config: Config) -> Self
@@ -66,8 +71,9 @@ pub trait MessageMachine: Rules {
     /// so that all replicas do the same.
     fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>);
 
-    /// Applies the intact parts of a log entry whose byte ranges in `holes` are lost. This begins a
-    /// salvage: see [`loss`].
+    /// Applies the intact parts of a log entry whose byte ranges in `holes` are lost. From then on
+    /// the machine *salvages* the log, and ignores most commands other than publishes: see
+    /// [`loss`].
     fn apply_partial(
         &mut self,
         meta: &Meta,
@@ -76,9 +82,10 @@ pub trait MessageMachine: Rules {
         out: &mut Vec<Effect>,
     );
 
-    /// Answers a read without a log entry, at the group's time `time_ms`. Returns `None` if the
-    /// read has to become a command, because that would change the queue or could get another
-    /// answer.
+    /// Answers a session's request for counts, or its basic.get on an empty queue, without writing
+    /// a log entry. `time_ms` is the Raft group's time. Returns `None` if the request has to go
+    /// through the log as a command, because it would change the queue or could get another answer
+    /// there.
     fn read(&self, session: SessionId, read: &queue::Read, time_ms: u64) -> Option<queue::Stats> {
         let base = self.base();
         let state = self.delivery_state();
@@ -101,8 +108,9 @@ pub trait MessageMachine: Rules {
 
     /// Repeats what a session may have missed: the unacked deliveries of each named consumer from
     /// the given delivery number on, in order, and the replies to all its unacked basic.gets. Also
-    /// repeats that more messages are ready than a consumer's allowance lets through, and the
-    /// answers to grants. Ends with a `Resynced` reply if the request has a number.
+    /// repeats the answers to credit updates, and the notice that more messages are ready than a
+    /// consumer's share of the channel's prefetch limit lets through. Ends with a `Resynced` reply
+    /// if the request has a number.
     ///
     /// Each named consumer that does not exist here is reported as timed out. The session ignores
     /// this for consumers that it has cancelled itself or that are still starting. If the session
@@ -113,8 +121,8 @@ pub trait MessageMachine: Rules {
         sessions::resync(self, request, out);
     }
 
-    /// Appends the effects that a new leader has to perform even if the previous leader has already
-    /// performed them.
+    /// Appends the effects that a replica has to carry out when it becomes the leader, even if the
+    /// previous leader has already done so.
     fn entered_leader(&self, out: &mut Vec<Effect>) {
         if self.base().ended {
             out.push(Effect::QueueEnded);
@@ -192,7 +200,8 @@ pub trait MessageMachine: Rules {
         }
     }
 
-    /// Accounts for all messages that the queue has ever taken in.
+    /// The counts that show where every message that the queue has ever taken in is now: waiting,
+    /// unsettled, dead-lettered or gone.
     fn balance(&self) -> Balance {
         let base = self.base();
         let contents = self.contents();

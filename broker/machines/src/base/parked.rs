@@ -1,5 +1,5 @@
-//! Keeps the machine of a dormant replica in little memory: a small machine is packed into its
-//! snapshot.
+//! Keeps the state machine of a *dormant* replica, which is one without a running actor, in little
+//! memory. A small machine is *packed*: it is replaced by the bytes of its snapshot.
 
 use std::sync::Arc;
 
@@ -7,21 +7,23 @@ use bytes::Bytes;
 
 use super::AnyMachine;
 
-/// A machine that needs more memory than this stays as it is: packing it would save little, and
-/// hold up its thread.
+/// A machine that needs more memory than this many bytes is not replaced by its encoded snapshot:
+/// that would save little, and hold up the thread.
 const PACKED_MEMORY_MAX: usize = 16 << 10;
 
-/// The machine of a dormant replica. Nothing is applied to it, and a clone is cheap.
+/// The state machine of a dormant replica, which is one without a running actor. No entry is
+/// applied to it, and a clone is cheap.
 #[derive(Clone, Debug)]
 pub enum Parked {
     /// The encoded counters that belong to this replica, followed by the machine's snapshot.
     Packed(Arc<[u8]>),
-    /// A machine that is too large to pack, or that has unacked messages.
+    /// The machine itself, because it is too large to be encoded, or has unacked messages.
     Whole(Arc<AnyMachine>),
 }
 
 impl Parked {
-    /// Parks a machine, and packs it if that is worthwhile.
+    /// Stores the machine of a replica that becomes dormant. A small machine without unacked
+    /// messages is encoded as a snapshot to save memory.
     pub fn new(machine: AnyMachine) -> Self {
         // The statistics of unsettled messages are not in a snapshot.
         if machine.memory() > PACKED_MEMORY_MAX || machine.contents().unacked > 0 {

@@ -11,15 +11,15 @@ use super::Bounds;
 /// The number of source queues to remember. If there are more, the less recently active half is
 /// forgotten.
 const SOURCES_MAX: usize = 16_384;
-/// The number of ranges to remember for each source queue: for the dead letters in flight, and for
-/// those whose removal is not committed. A source repeats more only if it has kept them for another
-/// target.
+/// How many ranges of received message numbers are remembered for each source queue. That covers
+/// the dead letters in flight, and those whose removal the source has not committed yet. A source
+/// resends older ones only if it has kept them for another target queue.
 const RANGES_MAX: usize = 2 * Bounds::DEFAULT.window as usize;
 
 /// The messages that were received from one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 struct ReceivedFrom {
-    /// Messages with lower numbers will not be sent again.
+    /// The source queue will not resend messages with lower numbers.
     floor: u64,
     /// The received numbers, as the first and the last of each range.
     ranges: BTreeMap<u64, u64>,
@@ -30,13 +30,14 @@ struct ReceivedFrom {
 }
 
 impl ReceivedFrom {
-    /// Whether the message with this number was received, or is below the floor.
+    /// Whether the message with this number was received. Numbers below `floor` count as received.
     fn contains(&self, id: u64) -> bool {
         let range = self.ranges.range(..=id).next_back();
         id < self.floor || range.is_some_and(|(_, last)| id <= *last)
     }
 
-    /// Adds a number to the range that it touches, or as a new range.
+    /// Records a message number as received: extends the range that ends right before it, or starts
+    /// a new range.
     fn insert(&mut self, id: u64) {
         if let Some((_, last)) = self.ranges.range_mut(..=id).next_back()
             && id <= last.saturating_add(1)
@@ -72,8 +73,8 @@ impl ReceivedOrigins {
         source.is_some_and(|source| source.contains(origin.id))
     }
 
-    /// Whether this is a dead letter that may have been received before, although it is not
-    /// remembered.
+    /// Whether the dead letter with this origin may have been received before, because its number
+    /// is among those that this queue has forgotten.
     pub(crate) fn may_have_forgotten(&self, origin: &Origin) -> bool {
         if !origin.is_dead_letter() {
             return false;

@@ -5,8 +5,8 @@
 //! cache for that exchange. So a key is committed together with its message, and a repeat still
 //! reaches a queue that has missed the first copy.
 //!
-//! A message that has died before, or that an operator moves or migrates, is no repeat: it has had
-//! its key since its first publish.
+//! A message that is dead-lettered, moved by an operator or migrated does not count as a duplicate,
+//! although it still carries the key of its first publish.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +18,8 @@ use warren_proto::version;
 use super::snapshot::{Error, Reader, Writer, ensure};
 use super::{Arrival, Base, Effect, Rules, Verdict};
 
-/// The most caches that one queue keeps, because each log entry looks at all of them. Beyond this
-/// number, the cache whose keys end first is forgotten.
+/// The most de-duplication caches that one queue keeps, because each log entry looks at all of
+/// them. Beyond this number, the cache whose last key expires first is forgotten.
 const CACHES_MAX: usize = 256;
 /// The approximate memory for one key in the two trees of a cache, in bytes.
 const KEY_BYTES: usize = 90;
@@ -48,7 +48,7 @@ struct Cache {
 struct Expiry {
     /// In milliseconds since 1970; `u64::MAX`: never.
     until_ms: u64,
-    /// The value of [`Cache::added`] with this key.
+    /// Orders keys with the same time: the value of [`Cache::added`] when this key was added.
     serial: u64,
 }
 
@@ -139,7 +139,8 @@ impl RecentKeys {
         cache.is_some_and(|cache| cache.keys.contains(&digest(key)))
     }
 
-    /// Remembers a key in the cache that it names, for its TTL. A known key keeps its time.
+    /// Remembers a de-duplication key for its TTL, in the cache that the key names. A key that is
+    /// already known keeps its expiry time.
     fn insert(&mut self, key: &DeduplicationKey, now_ms: u64) {
         if key.ttl_ms == Some(0) || self.contains(key) {
             return;
@@ -158,7 +159,8 @@ impl RecentKeys {
         assert!(is_new, "a cache has each key once");
     }
 
-    /// Forgets the exchange's cache whose keys end first. The queue's own cache goes last.
+    /// Forgets one whole cache: of the exchanges' caches, the one whose last key expires first. The
+    /// queue's own cache is only chosen if there is no other.
     fn evict_cache(&mut self) {
         let caches = self.caches.iter();
         let victim = caches.min_by_key(|(id, cache)| (**id == QUEUE_CACHE_ID, cache.end_ms()));

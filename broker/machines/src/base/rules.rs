@@ -1,7 +1,11 @@
-//! The trait that makes a machine a queue, a stream or a protocol's store.
+//! The trait that each kind of state machine implements: a queue, a stream, or a protocol's store
+//! such as MQTT's.
 //!
 //! A command that only one machine knows needs no method here: that machine matches it in its
 //! [`Rules::apply_command`] or [`Rules::apply_system`], and leaves all others to the shared code.
+//!
+//! A *call* is a command whose request only one kind of machine understands. A *tick* is a command
+//! that only advances the time. A *notice* is a message to a session that answers no command.
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -19,11 +23,12 @@ use super::{
     apply_shared_system_command, commands, merge_ranges,
 };
 
-/// The rules of one kind of machine. [`MessageMachine`](super::MessageMachine) calls them, and does
-/// everything that all machines have in common.
+/// The behaviour that differs between the kinds of queue state machine.
+/// [`MessageMachine`](super::MessageMachine) calls these methods, and does everything that all
+/// machines have in common.
 ///
-/// The defaults suit a machine that hands no message over to a consumer, and counts its messages in
-/// [`Base::live_entries`]. Every method that changes the machine must be deterministic.
+/// The defaults suit a machine that delivers no message to a consumer itself, and counts its
+/// messages in [`Base::live_entries`]. Every method that changes the machine must be deterministic.
 ///
 /// A `slot` is a session's slot in the [`Base`], `seq` is the sequence number of its command, and
 /// the effects for the leader are appended to `out`.
@@ -42,8 +47,8 @@ pub trait Rules: Any + Debug + Send + Sync {
 
     // Entries and time.
 
-    /// Begins to apply a log entry. Must call [`Base::open_entry`], and then do what is due at the
-    /// entry's time.
+    /// Begins to apply a log entry. Must call [`Base::open_entry`], and then handle the timers that
+    /// are due at the entry's time, such as message expiry.
     fn open_entry(&mut self, entry: &LogEntry<'_>, out: &mut Vec<Effect>) {
         self.base_mut().open_entry(entry.meta);
     }
@@ -57,13 +62,14 @@ pub trait Rules: Any + Debug + Send + Sync {
         None
     }
 
-    /// Whether the group's time may jump forward without making anything expire too early.
+    /// Whether the Raft group's time may jump forward, to catch up with the cluster's time, without
+    /// making anything expire too early.
     fn may_skip_time(&self) -> bool {
         self.next_deadline().is_none() && self.base().is_timeless()
     }
 
     /// What the leader may put into its next entry at the time `now_ms`. `reads_messages` returns
-    /// whether one of the waiting commands depends on the ready messages.
+    /// whether one of the commands that wait to be proposed depends on the ready messages.
     fn next_entry(&self, now_ms: u64, reads_messages: &dyn Fn() -> bool) -> NextEntry {
         NextEntry::DEFAULT
     }
@@ -78,7 +84,8 @@ pub trait Rules: Any + Debug + Send + Sync {
         Verdict::Refused
     }
 
-    /// Applies and answers a [`Command::Call`]. `slot` is `None` if the leader has sent the call.
+    /// Applies and answers a [`Command::Call`]: a request that only this kind of machine
+    /// understands. `slot` is `None` if the leader itself has sent the call, and not a session.
     ///
     /// # Errors
     ///
@@ -111,8 +118,8 @@ pub trait Rules: Any + Debug + Send + Sync {
         commands::apply_shared_command(self, slot, seq, command, out)
     }
 
-    /// Replies again to a session's command that was applied before. A machine answers its calls
-    /// and its own commands, and passes the others to
+    /// Repeats the reply to a command that a session has resent although it was applied already. A
+    /// machine answers its calls and its own commands, and passes the others to
     /// [`repeat_shared_reply`](super::repeat_shared_reply).
     ///
     /// # Errors
@@ -144,7 +151,8 @@ pub trait Rules: Any + Debug + Send + Sync {
         self.base_mut().report_credits(0, false, out);
     }
 
-    /// Prepares for the settings in `config`. The base still has the old ones.
+    /// Adapts the machine to the new settings in `config`, just before they take effect. The base
+    /// still has the old ones.
     fn reconfigure(&mut self, config: &Config) {}
 
     /// Forgets all messages, because the queue is deleted. Returns their number.
@@ -155,8 +163,8 @@ pub trait Rules: Any + Debug + Send + Sync {
     /// Prepares for a new consumer of a session. May change `attach` before the base stores it.
     fn prepare_consumer(&mut self, slot: u32, attach: &mut queue::Attach) {}
 
-    /// Cancels the consumers in `consumer_slots`, and takes back the unsettled messages that
-    /// `take_back` names.
+    /// Cancels the consumers in `consumer_slots`. `take_back` says which unsettled messages are
+    /// taken back from their sessions.
     fn cancel_consumers(&mut self, consumer_slots: &[u32], take_back: TakeBack<'_>) {
         self.base_mut().consumers.cancel(consumer_slots);
     }
@@ -164,13 +172,15 @@ pub trait Rules: Any + Debug + Send + Sync {
     /// Forgets a session that the base has just removed from `slot`.
     fn session_ended(&mut self, slot: u32, session: SessionId) {}
 
-    /// Appends the notices that a session gets with every answer to a batch or a resync.
+    /// Appends the notices that the session in `slot` gets with every answer to a batch or a resync
+    /// request, such as a new leader's unanswered question which messages it holds.
     fn remind_session(&self, slot: u32, out: &mut Vec<Effect>) {}
 
-    /// Repeats the notices that sessions have yet to act on.
+    /// Sends again the notices that sessions have yet to act on, because the leader has changed or
+    /// they may have been lost.
     fn repeat_notices(&self, cause: RepeatCause, out: &mut Vec<Effect>) {}
 
-    /// Repeats the deliveries that a session asks for in a resync.
+    /// Repeats the deliveries that the session in `slot` has missed and asks for in `request`.
     fn redeliver(&self, slot: u32, request: &queue::Resync, out: &mut Vec<Effect>) -> Redelivered {
         Redelivered::All
     }
@@ -180,7 +190,8 @@ pub trait Rules: Any + Debug + Send + Sync {
     /// The counts and sizes of the machine's messages. The base fills in the other fields.
     fn contents(&self) -> Stats;
 
-    /// Whether messages wait for consumers, and whether they can be counted without a log entry.
+    /// How many messages wait for consumers, and whether the leader may report counts without
+    /// writing a log entry.
     fn delivery_state(&self) -> DeliveryState {
         DeliveryState {
             backlog: 0,
@@ -231,7 +242,7 @@ pub trait Rules: Any + Debug + Send + Sync {
         None
     }
 
-    // Loss: see `loss.rs`.
+    // Lost log entries: see `loss.rs`.
 
     /// Removes the messages in a lost part of the log. The base removes the dead letters.
     fn remove_lost(&mut self, lost: LostData<'_>, out: &mut Vec<Effect>) {}
@@ -242,8 +253,8 @@ pub trait Rules: Any + Debug + Send + Sync {
         false
     }
 
-    /// Whether the machine still lists the log entry at `index`, although it knows that no replica
-    /// has that entry.
+    /// Whether the log entry at `index` is already recorded as lost on all replicas, although the
+    /// machine's index still lists it.
     fn is_lost(&self, index: u64) -> bool {
         false
     }
@@ -272,12 +283,14 @@ pub trait Rules: Any + Debug + Send + Sync {
     /// Completes a backup snapshot that [`Rules::open_backup`] has returned.
     fn close_backup(&self, snapshot: &mut AnyMachine) {}
 
-    /// Called on a backup snapshot: the number of its messages, without the dead letters.
+    /// The number of messages in this machine, without the dead letters. Only called on the machine
+    /// of a backup snapshot.
     fn backup_len(&self) -> u64 {
         self.contents().waiting()
     }
 
-    /// Called on a backup snapshot: returns a reader at its start.
+    /// Returns a reader of this machine's messages, from the start. Only called on the machine of a
+    /// backup snapshot.
     fn read_backup(&self) -> Box<dyn BackupReader>;
 }
 
@@ -286,14 +299,15 @@ pub trait Rules: Any + Debug + Send + Sync {
 pub struct LogEntry<'a> {
     /// The entry's index, term, time and format version.
     pub meta: &'a Meta,
-    /// The entry's batches, as far as they are known. Empty for an entry with holes.
+    /// The entry's encoded command batches, as far as they are known. Empty if parts of the entry
+    /// are lost.
     pub payload: &'a [u8],
     /// The byte ranges of the entry that no replica has; `None` if the entry is intact.
     pub holes: Option<&'a [Range<usize>]>,
 }
 
 impl<'a> LogEntry<'a> {
-    /// An entry without holes.
+    /// An entry of which no bytes are lost.
     #[inline]
     pub(crate) fn intact(meta: &'a Meta, payload: &'a [u8]) -> Self {
         Self {
@@ -304,7 +318,7 @@ impl<'a> LogEntry<'a> {
     }
 }
 
-/// A message in the entry that is being applied.
+/// A message that arrives at the queue with the log entry that is being applied.
 #[derive(Clone, Copy)]
 pub struct Arrival<'a> {
     /// Where the publish payload is in the log.
@@ -361,23 +375,25 @@ pub struct NextEntry {
 }
 
 impl NextEntry {
-    /// All commands, with a low size limit. That suits a machine that has to read or keep a whole
-    /// entry for a single message.
+    /// Allows all commands, with a low size limit. That suits a machine that has to read or keep a
+    /// whole entry for a single message.
     pub const DEFAULT: Self = Self {
         commands: AllowedCommands::All,
         bytes_max: 128 << 10,
     };
 }
 
-/// Which commands a leader may propose. A machine that is behind with its own work catches up in
-/// entries with a [`Command::Tick`], and holds commands back meanwhile.
+/// Which commands a leader may propose. A machine can fall behind with its own work, such as
+/// expiring messages. It then catches up in entries with a [`Command::Tick`], and the leader holds
+/// commands back meanwhile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AllowedCommands {
-    /// The machine is not behind.
+    /// All commands may be proposed, because the machine is not behind with its own work.
     All,
-    /// A tick and the calls. Publishes wait, and so does what their sessions have sent after them.
+    /// Only a `Tick` and `Call` commands. Publishes wait, and so do the commands that their
+    /// sessions have sent after them.
     TickAndCalls,
-    /// Nothing but a tick.
+    /// Only a `Tick` command; all commands of sessions wait.
     OnlyTick,
 }
 
@@ -397,21 +413,21 @@ pub enum TakeBack<'a> {
     },
 }
 
-/// Why a leader repeats its notices to sessions.
+/// Why a leader sends its pending notices to sessions again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RepeatCause {
     /// The replica has just become the leader.
     NewLeader,
-    /// A peer link may have lost notices.
+    /// The connection to another node may have lost notices.
     PossibleLoss,
 }
 
-/// How many of the requested deliveries a resync has repeated.
+/// Whether the leader has repeated all the deliveries that a session has asked for again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Redelivered {
-    /// None was left out.
+    /// All requested deliveries were repeated.
     All,
-    /// Some were left out because of the request's size limit.
+    /// Some requested deliveries were left out because of the request's size limit.
     Partial,
 }
 
@@ -420,8 +436,10 @@ pub enum Redelivered {
 pub struct DeliveryState {
     /// How many messages wait for a consumer with credit.
     pub backlog: u64,
-    /// Whether messages are ready, but their message groups hold them all up.
+    /// Whether messages are ready, but none can be delivered because each waits for others of its
+    /// message group to be settled.
     pub is_held_up: bool,
-    /// Whether a count that is read without a log entry is what a command would find.
+    /// Whether the leader may answer a request for counts without a log entry, because a command in
+    /// the log would have the same result.
     pub allows_reads: bool,
 }

@@ -1,7 +1,11 @@
-//! Ends sessions, and repeats what a session has missed.
+//! Ends sessions at a queue, and answers a *resync*: a session's request to repeat the deliveries
+//! and notices that it has missed.
 //!
 //! The machine remembers ended sessions for a while, so that their late commands are not taken for
 //! those of a new session.
+//!
+//! A *slot* is a session's index in the machine. An *incarnation* is one lifetime of a node's
+//! process.
 
 use warren_proto::NodeId;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
@@ -56,7 +60,8 @@ pub(crate) fn end_session(machine: &mut impl Rules, session: SessionId, out: &mu
     remove_sessions(machine, slot.as_slice(), out);
 }
 
-/// Ends the sessions of a node's processes up to this incarnation, and tells them so.
+/// Ends all sessions of a node's processes up to this incarnation, and tells each session that the
+/// queue has forgotten it.
 pub(crate) fn end_node_sessions(
     machine: &mut impl Rules,
     node: NodeId,
@@ -105,9 +110,10 @@ fn remove_sessions(machine: &mut impl Rules, slots: &[u32], out: &mut Vec<Effect
     }
 }
 
-/// Cancels the consumers of unreachable or fenced sessions and requeues their unacked messages;
-/// these deliveries do not count as failed. The sessions themselves stay, because they may come
-/// back. They then learn that their consumers ended, and their late settlements have no effect.
+/// Cancels the consumers of some sessions and requeues their unacked messages; these deliveries do
+/// not count as failed. This is for sessions that are unreachable, or whose consumer was replaced
+/// by one with a newer lease epoch. The sessions themselves stay, because they may come back. They
+/// then learn that their consumers ended, and their late settlements have no effect.
 pub(crate) fn disconnect(machine: &mut impl Rules, mut slots: Vec<u32>, out: &mut Vec<Effect>) {
     let base = machine.base_mut();
     if base.ended {
@@ -140,7 +146,8 @@ pub(crate) fn disconnect(machine: &mut impl Rules, mut slots: Vec<u32>, out: &mu
     }
 }
 
-/// Answers a resync: see [`MessageMachine::resync`](super::MessageMachine::resync).
+/// Answers a session's request to repeat the deliveries and notices that it has missed: see
+/// [`MessageMachine::resync`](super::MessageMachine::resync).
 pub(crate) fn resync(
     machine: &(impl Rules + ?Sized),
     request: &queue::Resync,
@@ -199,8 +206,8 @@ fn repeat_consumer_state(
     }
 }
 
-/// The notice that tells a session that the queue has ended it with its node. If the node is alive
-/// after all, the session's connection closes.
+/// The notice that tells a session that the queue has ended it because its node was reported as
+/// down. If the node is alive after all, the session's connection closes.
 pub(crate) fn forgotten(session: SessionId) -> Effect {
     Effect::notice(session, ReplyKind::Forgotten(queue::Forgotten {}))
 }

@@ -12,9 +12,10 @@
 //! `#[serde(skip)]`, and is written at the end of its part from the format version on that
 //! introduces it.
 //!
-//! Counters and indexes that follow from the state are not stored, but rebuilt. Slots differ
-//! between replicas, so sessions and consumers are referred to by their position in their lists. In
-//! a restored machine, that position is the slot.
+//! Counters and indexes that follow from the state are not stored, but rebuilt. The *slots* of
+//! sessions and consumers, which are their indexes in the machine, differ between replicas. So a
+//! snapshot refers to them by their position in its lists. In a restored machine, that position is
+//! the slot.
 
 use std::collections::BTreeMap;
 
@@ -132,7 +133,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The position in a snapshot of each session and consumer, by its slot.
+/// Maps the slot of each session and consumer, which differs between replicas, to its position in
+/// the snapshot's lists, which does not.
 pub struct Positions {
     pub(crate) sessions: BTreeMap<u32, u32>,
     pub(crate) consumers: BTreeMap<u32, u32>,
@@ -219,8 +221,8 @@ fn write_state(machine: &(impl Rules + ?Sized), out: &mut Writer) {
     base.write_rotation(out, &positions);
 }
 
-/// Reads what [`write_state`] has written. The machine has the rotation read when it calls
-/// [`Base::finish_restore`].
+/// Reads what [`write_state`] has written. The last part, the consumers' round-robin order, is read
+/// when the machine's own `read_state` calls [`Base::finish_restore`].
 fn read_state(machine: &mut impl Rules, input: &mut Reader<'_>) -> Result<(), Error> {
     let base = machine.base_mut();
     base.read_header(input)?;
@@ -235,9 +237,10 @@ fn read_state(machine: &mut impl Rules, input: &mut Reader<'_>) -> Result<(), Er
 }
 
 impl Base {
-    /// Reads the part of a snapshot that follows the machine's own state, and counts the live
-    /// entries. `entries` yields log indexes, each with a number of the machine's messages in that
-    /// entry. An index may repeat. The base adds the dead letters itself.
+    /// Finishes restoring a snapshot: reads the consumers' round-robin order, which follows the
+    /// machine's own state, and recounts the messages in each log entry. `entries` yields log
+    /// indexes, each with a number of the machine's messages in that entry. An index may repeat.
+    /// The base adds the dead letters itself.
     ///
     /// # Errors
     ///
@@ -255,8 +258,8 @@ impl Base {
         Ok(())
     }
 
-    /// Writes what concerns the queue as a whole. The version and the time are those of the last
-    /// applied entry.
+    /// Writes the snapshot's header: the state of the queue as a whole, such as its dead letters,
+    /// totals and settings. The version and the time are those of the last applied entry.
     fn write_header(&self, out: &mut Writer) {
         out.put(self.version);
         out.put(self.now_ms);
@@ -332,7 +335,8 @@ impl Base {
         out.put(&self.ended_with_node);
         out.list(session_slots.map(|slot| &self.sessions[slot]));
 
-        // This is the format of `Writer::list`, whose items could not borrow the encoded commands.
+        // This loop writes the format of `Writer::list` by hand, because each item borrows a
+        // temporary encoding of its `Attach` command.
         let consumers = self.consumers.in_order();
         for (_, consumer) in &consumers {
             out.put(Some(StoredConsumer {

@@ -6,7 +6,7 @@ use warren_proto::record::SessionId;
 use super::consumers::Consumer;
 use super::{Base, DeadLetter, Gone, LogRef, Session, TREE_ENTRY};
 
-/// Counts of one queue.
+/// The message, consumer and session counts of one queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     /// Messages that are ready for delivery. In a stream, all messages.
@@ -15,7 +15,8 @@ pub struct Stats {
     pub unacked: u64,
     /// Requeued messages that wait for their delayed retry.
     pub delayed: u64,
-    /// Dead letters that were not delivered to all their target queues yet.
+    /// Messages that this queue has dead-lettered, and has not forwarded to all their target queues
+    /// yet.
     pub dead_letters: u64,
     /// Total size of the ready messages' publish payloads, in bytes.
     pub ready_bytes: u64,
@@ -23,7 +24,7 @@ pub struct Stats {
     pub unacked_bytes: u64,
     /// Total size of the dead letters' publish payloads, in bytes.
     pub dead_letter_bytes: u64,
-    /// Message groups that have a message.
+    /// The number of message groups (`x-message-group-by`) that have at least one message.
     pub message_groups: u64,
     /// For a stream: the offsets of its oldest message and of its next one.
     pub offsets: Option<(u64, u64)>,
@@ -58,7 +59,7 @@ impl Stats {
 pub struct Totals {
     /// Messages that the queue has accepted.
     pub published: u64,
-    /// Accepted messages that a migration has brought from another broker.
+    /// Accepted messages that were migrated from another broker.
     pub migrated: u64,
     /// Deliveries to consumers.
     pub delivered: u64,
@@ -81,8 +82,8 @@ pub struct Totals {
     pub overflowed: u64,
     /// Publishes that the queue refused.
     pub refused: u64,
-    /// Messages that were taken in, but not as `published`: duplicates, and those that were dead
-    /// letters on arrival.
+    /// Messages that the queue took in but does not count as `published`: duplicates, and messages
+    /// that were dead-lettered on arrival.
     pub diverted: u64,
     /// Messages that have left the queue, by reason.
     pub gone: Gone,
@@ -121,7 +122,8 @@ pub struct ConsumerRow<'a> {
 /// How many of its messages a machine looks at to compute [`Details`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scan {
-    /// Only the first messages. The result has an approximate head, and nothing else.
+    /// Only the messages at the head of the queue are looked at. The result has an approximate
+    /// `head`, and no other field.
     Heads,
     /// All messages that can affect the result.
     All {
@@ -139,7 +141,7 @@ pub struct Details {
     pub cached: Option<Cached>,
 }
 
-/// Messages whose log entries are in memory.
+/// Counts of a queue's messages whose log entries are cached in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Cached {
     /// The number of ready messages whose log entries are in memory.
@@ -172,7 +174,7 @@ impl Base {
             })
     }
 
-    /// The approximate heap memory of the base, in bytes.
+    /// The approximate heap memory of the state that all machines share (`Base`), in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.live_entries.memory()
             + self.recent_keys.memory()

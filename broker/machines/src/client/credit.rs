@@ -1,11 +1,12 @@
 //! The session's side of a consumer's credit: see `base/credit.rs`.
 //!
-//! A grant states the whole credit instead of adding to it, so a newer one replaces one that has
-//! not left the session. It reaches a queue as a command, and a stream together with its reader's
-//! position.
+//! A *grant* is an update of a consumer's credit: its AMQP 1.0 link credit, and its *allowance*,
+//! which is its share of the channel's prefetch limit. A grant states the whole credit instead of
+//! adding to it, so a newer one replaces one that has not left the session. A queue gets it as a
+//! command. A stream gets it together with the consumer's position.
 //!
 //! Deliveries that are on their way when a grant lowers the credit are passed on, as in RabbitMQ.
-//! None follows the answer to that grant.
+//! No such delivery follows the answer to that grant.
 
 use warren_proto::queue;
 use warren_proto::record::{Command, Delivery, Events};
@@ -15,36 +16,40 @@ use super::{Consumer, LeaderTerm, QueueClient, QueueNotice};
 /// What the session knows about one consumer's credit.
 #[derive(Debug, Default)]
 pub(super) struct Credit {
-    /// Whether the consumer has link credit. For any other consumer, `upto` is not a limit.
+    /// Whether the consumer is an AMQP 1.0 link, and so has link credit. For any other consumer,
+    /// `upto` is not a limit.
     pub(super) is_link: bool,
-    /// The latest grant. Its `echo` is 0 once the answer was reported.
+    /// The latest credit update. Its `echo` is 0 once the queue's answer was reported.
     pub(super) grant: queue::Grant,
-    /// The number of grants so far. A grant that wants an answer has its number as `echo`.
+    /// The number of credit updates so far. An update that wants an answer has its number as
+    /// `echo`.
     grant_count: u64,
-    /// The highest `upto` that a leader may still obey.
+    /// The highest delivery number that a leader may still send, under the latest credit or an
+    /// earlier, larger one.
     upto_max: u64,
-    /// The sequence number of the latest grant that was written to a batch.
+    /// The sequence number of the latest credit update that was written to a batch.
     written_seq: u64,
-    /// The `upto` of the latest grant that was written to a batch.
+    /// The number of the last delivery that the latest credit update in a batch permits.
     written_upto: u64,
-    /// Once the grant is answered: the number of the delivery after which the answer is reported.
+    /// Set when the queue has answered the latest credit update: the number of the last delivery
+    /// that must arrive before that answer is reported.
     answer_after: Option<u64>,
-    /// The number of ready messages in the latest answer.
+    /// The number of ready messages in the queue's latest answer to a credit update.
     ready: Option<u64>,
-    /// The queue's latest word on whether the consumer is the single active one, until it is
+    /// The queue's latest notice of whether the consumer is the single active one, until it is
     /// reported.
     unreported_active: Option<queue::Active>,
     /// The latest leader that has said whether the consumer is active.
     active_leader: LeaderTerm,
 }
 
-/// The result of an attempt to pass a consumer's latest grant on.
+/// The result of an attempt to pass a consumer's latest credit update (grant) on to the queue.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GrantProgress {
-    /// The grant is on its way, or its consumer has ended.
+    /// The credit update is on its way, or its consumer has ended.
     Done,
-    /// The grant must wait: for the consumer's start, or until the batch with the previous grant is
-    /// sent.
+    /// The credit update must wait: for the consumer's start, or until the batch with the previous
+    /// update is sent.
     Deferred,
 }
 
@@ -75,9 +80,9 @@ impl Credit {
 }
 
 impl QueueClient {
-    /// Lets a consumer with link credit get its deliveries up to number `upto`. With `drain` or
-    /// `echo`, [`QueueNotice::Granted`] follows, unless the consumer ends or gets another grant
-    /// first.
+    /// Sets the credit of an AMQP 1.0 link: the consumer may get its deliveries up to number
+    /// `upto`. With `drain` or `echo`, [`QueueNotice::Granted`] follows, unless the consumer ends
+    /// or gets new credit first.
     pub fn grant(&mut self, consumer: u32, upto: u64, drain: bool, echo: bool, now_ms: u64) {
         let open_commands = self.current_batch.as_ref().map_or(0, |batch| batch.count());
         let current_batch_seq = self.next_seq - u64::from(open_commands);
@@ -138,8 +143,10 @@ impl QueueClient {
         self.push_grant(grant, now_ms);
     }
 
-    /// Reports allowances as answered if they have waited `timeout_ms`, or their consumer has
-    /// ended. Requests a resync if the answer to another one may have been lost.
+    /// Stops waiting for the queue to acknowledge a consumer's new share of the channel's prefetch
+    /// limit, if that has taken `timeout_ms` or the consumer has ended, and reports the share as
+    /// granted. If another such acknowledgement may have been lost, schedules a request to repeat
+    /// it.
     pub(super) fn time_out_allowances(
         &mut self,
         now_ms: u64,
@@ -164,7 +171,7 @@ impl QueueClient {
         Some(&mut self.consumers.get_mut(&consumer)?.credit)
     }
 
-    /// Passes on all unwritten grants that need not wait any longer.
+    /// Passes on to the queue all pending credit updates that need not wait any longer.
     #[inline]
     pub(super) fn write_grants(&mut self, now_ms: u64) {
         if self.unwritten_grants.is_empty() {
@@ -176,7 +183,8 @@ impl QueueClient {
         self.unwritten_grants = unwritten;
     }
 
-    /// Tries to pass a consumer's latest grant on: to its stream reader, or as a command.
+    /// Tries to pass a consumer's latest credit update on: for a stream to the consumer's
+    /// `StreamReader`, and otherwise as a command in the current batch.
     fn write_grant(&mut self, consumer: u32, now_ms: u64) -> GrantProgress {
         let Some(state) = self.consumers.get_mut(&consumer) else {
             return GrantProgress::Done;
@@ -197,7 +205,7 @@ impl QueueClient {
         GrantProgress::Done
     }
 
-    /// Adds a grant to the current batch, after all earlier settlements.
+    /// Adds a consumer's credit update to the current batch, after all earlier settlements.
     fn push_grant(&mut self, grant: queue::Grant, now_ms: u64) {
         self.write_settlements(now_ms);
         let seq = self.push_command(now_ms, 0, |batch| batch.push(&Command::Grant(grant)));
@@ -207,8 +215,9 @@ impl QueueClient {
         }
     }
 
-    /// Ends a drain whose credit an early delivery has used up. The queue's answer would wait for a
-    /// disk, and has no news but the number of ready messages.
+    /// Completes an AMQP 1.0 drain without the queue's answer, if this uncommitted delivery has
+    /// used up the link's credit. The answer would have to wait for the commit, and has no news but
+    /// the number of ready messages.
     pub(super) fn end_drain_early(&mut self, delivery: &Delivery) {
         if let Some(credit) = self.credit_mut(delivery.consumer)
             && credit.grant.drain
@@ -220,8 +229,8 @@ impl QueueClient {
         }
     }
 
-    /// Handles the queue's answer to a grant. It is reported once all deliveries that the queue
-    /// made before it have arrived.
+    /// Handles the queue's answer to a credit update. The answer is reported once all deliveries
+    /// that the queue made before it have arrived.
     pub(super) fn on_granted(&mut self, granted: &queue::Granted) {
         let Some(consumer) = self.consumers.get_mut(&granted.consumer) else {
             return;
@@ -242,8 +251,8 @@ impl QueueClient {
         self.unreported_credits.insert(granted.consumer);
     }
 
-    /// Handles a leader's word on whether a consumer is the single active one. Ignores it if a
-    /// later leader has spoken already.
+    /// Handles a leader's notice of whether a consumer is the single active one. Ignores it if a
+    /// later leader has already sent such a notice.
     pub(super) fn on_active(&mut self, events: &Events, active: &queue::Active) {
         let leader = LeaderTerm::from_events(events);
         if let Some(credit) = self.credit_mut(active.consumer)
@@ -255,8 +264,9 @@ impl QueueClient {
         }
     }
 
-    /// Reports what the queue has said about the credit of consumers that have started: whether
-    /// they are active, and the answers to grants whose deliveries have all arrived.
+    /// Appends the pending notices about the credit of consumers that have started: whether each is
+    /// the single active consumer, and the answers to credit updates whose preceding deliveries
+    /// have all arrived.
     pub(super) fn report_credits(&mut self, out: &mut Vec<QueueNotice>) {
         // A consumer stays in the set while something is left to report later.
         self.unreported_credits.retain(|&id| {
@@ -283,8 +293,8 @@ impl QueueClient {
 }
 
 impl Consumer {
-    /// Completes the latest grant, whose answer is being reported. After a drain, no credit is
-    /// left.
+    /// Completes the consumer's latest credit update, whose answer is being reported. After a
+    /// drain, no credit is left.
     fn complete_grant(&mut self) {
         let credit = &mut self.credit;
         credit.answer_after = None;

@@ -1,4 +1,5 @@
-//! The session's side of early deliveries: see `queue/handover.rs`.
+//! The session's side of *early deliveries*, which a leader sends before they are committed. In a
+//! *handover*, the next leader finds out who holds them: see `queue/handover.rs`.
 //!
 //! The session sends a receipt for each early delivery that it accepts. Receipts are commands, so
 //! they reach every later leader once, and before the settlement of the message. They wait for the
@@ -13,7 +14,9 @@ use super::{BATCH_BYTES_MAX, LeaderTerm, QueueClient};
 const RECEIPT_BYTES_MAX: usize = 48;
 
 impl QueueClient {
-    /// Whether the session may accept an early delivery from the leader that sent `events`.
+    /// Whether the session may accept an uncommitted delivery from the leader that sent `events`.
+    /// It may not if a later leader has announced itself, or the consumer's messages are being
+    /// requeued.
     pub(super) fn accepts_early(&self, events: &Events, delivery: &Delivery) -> bool {
         let is_fenced_off = LeaderTerm::from_events(events) < self.fence;
         // The receipt would reach the queue after the command that requeues the consumer's
@@ -25,8 +28,9 @@ impl QueueClient {
         !is_fenced_off && !is_requeuing
     }
 
-    /// Records the receipt for an early delivery that the session has accepted. `is_settled` says
-    /// that the client will not settle the message, as after a basic.get with `no_ack`.
+    /// Records a receipt, which tells the queue that the session has accepted this uncommitted
+    /// delivery. `is_settled` says that the client will not settle the message, as after a
+    /// basic.get with `no_ack`.
     pub(super) fn add_receipt(&mut self, delivery: &Delivery, is_settled: bool, now_ms: u64) {
         if let Some(last) = self.receipts.last_mut()
             && continues_receipt(last, delivery)
@@ -50,7 +54,7 @@ impl QueueClient {
         });
     }
 
-    /// Adds the pending receipts to the current batch, as one command.
+    /// Adds the pending receipts for uncommitted deliveries to the current batch, as one command.
     #[inline]
     pub(super) fn write_receipts(&mut self, now_ms: u64) {
         if self.receipts.is_empty() {
@@ -63,8 +67,10 @@ impl QueueClient {
         self.push_command(now_ms, size, |batch| batch.push(&command));
     }
 
-    /// Handles a leader's announcement of the handover that began in `term`: refuses early
-    /// deliveries of earlier leaders from now on, and answers, once, behind all pending receipts.
+    /// Handles a new leader's request to report all uncommitted deliveries (a *handover*), which
+    /// began in `term`. From now on, the session refuses uncommitted deliveries from earlier
+    /// leaders. It answers each handover once, with a `Fenced` command that follows all its pending
+    /// receipts.
     pub(super) fn on_handover(&mut self, events: &Events, term: u64, now_ms: u64) {
         self.fence = self.fence.max(LeaderTerm::from_events(events));
 
@@ -80,8 +86,8 @@ impl QueueClient {
     }
 }
 
-/// Whether `delivery` directly follows the run of a consumer's deliveries that `receipt` covers, so
-/// that the receipt can be extended.
+/// Whether `delivery` directly follows the consecutive deliveries to one consumer that `receipt`
+/// covers, so that the receipt can be extended.
 fn continues_receipt(receipt: &queue::EarlyReceipt, delivery: &Delivery) -> bool {
     let len = u64::from(receipt.len);
     let is_for_consumer = delivery.consumer > 0;

@@ -1,4 +1,7 @@
 //! Handles the events that a queue sends to a session: confirms, replies and deliveries.
+//!
+//! A *resync* is a request to the leader to repeat missed deliveries. An *early* delivery is one
+//! that is not committed yet.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +20,15 @@ const STUCK_MS: u64 = 100;
 /// If the queue keeps asking for commands that it had reported as applied, the session concludes
 /// after this time that the queue has lost the session's state.
 const FORGOTTEN_MS: u64 = 2_000;
-/// The number of ended consumers that are remembered, in order to return their late deliveries.
+/// How many ended consumers are remembered, in order to requeue their late deliveries.
 const ENDED_MAX: usize = 64;
 /// The number of ended consumers that are remembered while deliveries are known to be missing.
 const ENDED_WHILE_BEHIND_MAX: usize = 16_384;
 
 impl QueueClient {
-    /// Handles confirms and replies. The caller then passes each delivery to
-    /// [`QueueClient::accept`], and finally calls [`QueueClient::finish`] with the same events.
+    /// Handles the confirms and replies in `events` from the queue. The caller then passes each
+    /// delivery to [`QueueClient::accept`], and finally calls [`QueueClient::finish`] with the same
+    /// events.
     pub fn apply(&mut self, events: &Events, now_ms: u64, out: &mut Vec<QueueNotice>) {
         let is_bare_status =
             events.refused.is_empty() && events.replies.is_empty() && events.deliveries.is_empty();
@@ -142,8 +146,9 @@ impl QueueClient {
         out.push(QueueNotice::ConsumerTimedOut(consumer));
     }
 
-    /// Handles a report of deliveries whose messages are lost. If the consumer waits for one of
-    /// them, it skips them, and the session asks again for those that came after them.
+    /// Handles the queue's report of deliveries whose messages are lost. If the consumer's next
+    /// expected delivery is among them, skips the lost ones, and asks again for the deliveries that
+    /// came after them.
     fn on_deliveries_lost(&mut self, lost: &queue::DeliveriesLost, now_ms: u64) {
         let Some(consumer) = self.consumers.get_mut(&lost.consumer) else {
             return;
@@ -268,8 +273,9 @@ impl QueueClient {
         Accepted::Got(request.channel, ready)
     }
 
-    /// Decides about a delivery for a consumer that is not running. It must be requeued if the
-    /// consumer has ended recently and the delivery is not a duplicate.
+    /// Decides what to do with a delivery for a consumer that is not running. The message must be
+    /// requeued if the consumer has ended recently and the delivery is not a duplicate; otherwise
+    /// the delivery is dropped.
     fn accept_after_consumer_ended(&mut self, delivery: &Delivery, now_ms: u64) -> Accepted {
         let mut ended_consumers = self.ended_consumers.iter_mut();
         let Some(consumer) = ended_consumers.find(|ended| ended.id == delivery.consumer) else {
@@ -292,7 +298,8 @@ impl QueueClient {
     }
 
     /// Handles events that report no newly applied commands: the queue has received a batch twice,
-    /// or has missed one. `applied` is the last command that it says it has applied.
+    /// or has missed one. Resends the unapplied batches if that lasts, or reports that the queue
+    /// has lost the session. `applied` is the last command that the queue says it has applied.
     fn on_no_progress(&mut self, applied: u64, now_ms: u64, out: &mut Vec<QueueNotice>) {
         if self.unapplied.is_empty() {
             return;
@@ -329,7 +336,8 @@ impl QueueClient {
         }
     }
 
-    /// Removes the oldest run of unconfirmed publishes, as far as the queue has applied it.
+    /// Removes and returns the oldest range of unconfirmed publishes, or the part of it that the
+    /// queue has applied. Returns `None` if the queue has applied none of it.
     #[inline]
     fn take_applied_publishes(&mut self) -> Option<Unconfirmed> {
         let run = self.unconfirmed.front_mut()?;
@@ -351,8 +359,9 @@ impl QueueClient {
         Some(applied_part)
     }
 
-    /// Reports each publish of an applied `run` as confirmed, unless its sequence number is in the
-    /// sorted `refused_seqs`.
+    /// Reports each of the applied publishes in `run` as confirmed. Those whose sequence numbers
+    /// are in the sorted `refused_seqs` are reported as refused, or as lost if the queue is
+    /// deleted.
     fn confirm_or_refuse(
         &self,
         run: Unconfirmed,

@@ -1,5 +1,5 @@
-//! Reads: requests that the leader answers without writing to its log. These are counts, and gets
-//! from an empty queue.
+//! *Reads*: requests that the leader answers without writing to its log. These are requests for the
+//! queue's counts, and a basic.get on an empty queue.
 //!
 //! A read is sent once, behind the session's earlier commands. If the leader cannot answer it, or
 //! anything goes wrong, it becomes an ordinary command.
@@ -10,26 +10,28 @@ use warren_proto::record::{BatchWriter, Command};
 
 use super::{ChannelId, PendingRequest, QueueClient, QueueNotice, RequestKind, SILENCE_MS};
 
-/// The reads of one session at one queue.
+/// The state of one session's *reads* at one queue: its requests that the leader answers without
+/// writing to the log.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    /// The unanswered reads, oldest first. Their sequence numbers count reads, not commands.
+    /// The unanswered reads, oldest first. Their `seq` is the number of the read, and not a
+    /// command's sequence number.
     pub(super) pending: Vec<PendingRequest>,
     /// The number of the latest read.
     last_number: u64,
     /// The number of the latest read that was sent.
     last_sent_number: u64,
-    /// Whether the latest basic.get has left messages, so that a read would only delay the next
-    /// one.
+    /// Whether the latest basic.get has left messages in the queue. The next basic.get is then sent
+    /// as a command at once, because trying it without the log would only delay it.
     pub(super) expects_messages: bool,
-    /// The sequence number of the latest settlement.
+    /// The sequence number of the latest command that settles messages.
     pub(super) settled_seq: u64,
 }
 
 impl QueueClient {
-    /// Requests a message (`get`), or the queue's counts if `get` is `None`. Tries a read first,
-    /// unless it is likely to need a command anyway. The reply is reported as for
-    /// [`QueueClient::ask`]. Only for durable queues.
+    /// Requests a message (`get`), or the queue's counts if `get` is `None`. First asks the leader
+    /// to answer without its log, unless the request is likely to need a command anyway. The reply
+    /// is reported as for [`QueueClient::ask`]. Only for durable queues.
     pub fn read(&mut self, channel: ChannelId, get: Option<queue::Get>, now_ms: u64) {
         self.write_settlements(now_ms);
         let (kind, needs_command) = match get {
@@ -53,8 +55,9 @@ impl QueueClient {
         }
     }
 
-    /// Passes the unsent reads to `send`. Does nothing while a sealed batch is unsent, because a
-    /// read must follow the session's earlier commands.
+    /// Passes to `send` the unsent *reads*: requests that the leader answers without its log. Does
+    /// nothing while a completed batch is unsent, because a read must follow the session's earlier
+    /// commands.
     ///
     /// # Errors
     ///
@@ -83,8 +86,8 @@ impl QueueClient {
         Ok(())
     }
 
-    /// Handles the leader's answer to a read. An answer without counts means that the leader needs
-    /// a command instead.
+    /// Handles the leader's answer to a request that was to bypass the log (a *read*). If the
+    /// answer has no counts, the request is repeated as a command.
     pub(super) fn on_read_answer(
         &mut self,
         answer: &queue::ReadAnswer,
@@ -111,7 +114,8 @@ impl QueueClient {
         out.push(QueueNotice::Reply(request.channel, request.kind, reply));
     }
 
-    /// Turns all reads into commands if the oldest has waited too long for its answer.
+    /// Repeats all pending log-bypassing requests (*reads*) as commands, if the oldest has waited
+    /// too long for its answer.
     pub(super) fn time_out_reads(&mut self, now_ms: u64) {
         if let Some(oldest) = self.reads.pending.first()
             && now_ms >= oldest.since_ms + SILENCE_MS
@@ -120,14 +124,15 @@ impl QueueClient {
         }
     }
 
-    /// Turns the reads that were sent into commands, because their answers may be lost.
+    /// Repeats as commands the log-bypassing requests (*reads*) that were sent, because their
+    /// answers may be lost.
     pub(super) fn give_up_sent_reads(&mut self, now_ms: u64) {
         let was_sent = |request: &PendingRequest| request.seq <= self.reads.last_sent_number;
         let sent_count = self.reads.pending.partition_point(was_sent);
         self.give_up_reads(sent_count, now_ms);
     }
 
-    /// Turns the oldest `count` reads into commands.
+    /// Repeats the oldest `count` log-bypassing requests (*reads*) as commands.
     fn give_up_reads(&mut self, count: usize, now_ms: u64) {
         let requests: Vec<_> = self.reads.pending.drain(..count).collect();
         for request in requests {

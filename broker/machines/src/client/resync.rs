@@ -1,16 +1,16 @@
 //! Resync: a session asks a queue's leader to repeat deliveries.
 //!
-//! That is needed when deliveries were lost with a peer link or a leader, and when the session has
-//! skipped them because its client does not read. Skipped messages stay checked out to their
-//! consumer and wait in the queue's log. The session is then *behind*, and fetches them in parts as
-//! the client reads.
+//! That is needed when deliveries were lost with a connection between nodes or with a leader, and
+//! when the session has skipped them because its client does not read. Skipped messages stay
+//! unacked by their consumer and wait in the queue's log. The session is then *behind*, and fetches
+//! them in parts as the client reads.
 
 use warren_proto::queue;
 use warren_proto::record::{Delivery, Events};
 
 use super::{PendingResync, QueueClient, REPEAT_MS, ReaderShare, Reply, ResyncPurpose};
 
-/// The maximum total size of the deliveries that one resync request asks for.
+/// The maximum total size of the deliveries that the leader is asked to repeat in one request.
 const RESYNC_BYTES_MAX: u64 = 4 << 20;
 
 impl QueueClient {
@@ -22,6 +22,7 @@ impl QueueClient {
         if !self.consumers.contains_key(&delivery.consumer) {
             return false;
         }
+        // A consumer that these same events cancel could not fetch the delivery later.
         for (_, reply) in &events.replies {
             if let Some(Reply::ConsumerTimedOut(timed_out)) = &reply.kind
                 && timed_out.consumer == delivery.consumer
@@ -40,16 +41,16 @@ impl QueueClient {
         self.is_behind
     }
 
-    /// Whether the leader has yet to answer a resync or credit request that was sent less than
-    /// `REPEAT_MS` ago.
+    /// Whether the leader has yet to answer a request for missed deliveries, or stream credit, that
+    /// was sent less than `REPEAT_MS` ago.
     #[inline]
     pub fn is_fetching(&self, now_ms: u64) -> bool {
         self.pending_resync
             .is_some_and(|pending| now_ms < pending.since_ms + REPEAT_MS)
     }
 
-    /// Returns the request for about `bytes_max` of the skipped deliveries; `None` if no consumer
-    /// is left.
+    /// Returns the request that makes the leader repeat about `bytes_max` of the deliveries that
+    /// the session has skipped; `None` if no consumer is left.
     pub fn fetch_skipped(
         &mut self,
         bytes_max: u64,
@@ -62,8 +63,9 @@ impl QueueClient {
         Some(request)
     }
 
-    /// Returns the resync request to send, if one is due. It names the next expected delivery of
-    /// each consumer. It is due again until the leader has answered.
+    /// Returns the request that makes the leader repeat missed deliveries, if one is due. It names
+    /// the next expected delivery of each consumer. It becomes due again until the leader has
+    /// answered.
     pub fn take_resync(&mut self, share: ReaderShare, now_ms: u64) -> Option<queue::Resync> {
         // A session that is behind asks through `fetch_skipped`, when its client has room again.
         if self.is_behind {
@@ -86,14 +88,15 @@ impl QueueClient {
         self.start_resync(share, now_ms)
     }
 
-    /// Whether a resync could bring anything: deliveries for a running or ended consumer, or the
-    /// news that the queue has ended the session's registration.
+    /// Whether a request for missed deliveries could bring anything: deliveries for a running or
+    /// ended consumer, or the news that the queue has dropped the session's client id and
+    /// subscriptions.
     pub(super) fn has_use_for_resync(&self) -> bool {
         self.is_registered || !self.consumers.is_empty() || !self.ended_consumers.is_empty()
     }
 
     /// Builds a request for the missing deliveries of all consumers, which replaces any pending
-    /// one. Returns `None` if a resync is of no use.
+    /// one. Returns `None` if such a request could bring nothing.
     fn start_resync(&mut self, share: ReaderShare, now_ms: u64) -> Option<queue::Resync> {
         self.needs_resync = false;
         self.pending_resync = None;
@@ -116,7 +119,8 @@ impl QueueClient {
         Some(self.resync_request(requests, ResyncPurpose::RepeatDeliveries, now_ms))
     }
 
-    /// Builds the next numbered resync message for these `consumers`, and records it as pending.
+    /// Builds the next numbered `Resync` message, which asks for deliveries or gives stream credit
+    /// to these `consumers`, and records it as unanswered.
     pub(super) fn resync_request(
         &mut self,
         mut consumers: Vec<queue::ResyncConsumer>,
@@ -151,8 +155,8 @@ impl QueueClient {
         request
     }
 
-    /// Handles the answer to the resync request or stream credit with this `number`. `is_partial`
-    /// says that the leader has left deliveries out.
+    /// Handles the leader's answer to the request for missed deliveries, or the stream credit, with
+    /// this `number`. `is_partial` says that the leader has left deliveries out.
     pub(super) fn on_resynced(&mut self, number: u64, is_partial: bool, now_ms: u64) {
         if is_partial {
             self.is_behind = true;

@@ -1,13 +1,13 @@
-//! The session's side of a consumer of a stream: its position in the stream, and how much the
-//! leader may send.
+//! The session's side of a consumer of a stream (a *reader*): its position in the stream, and how
+//! much the leader may send.
 //!
 //! The position advances with every accepted delivery. The credit grows when the client settles a
 //! message and when a message is written to the socket. The session sends position and credit to
 //! the leader outside its numbered batches, and repeats them until the leader has answered.
 //!
 //! If the session's node has a follower of the stream, a reader begins there, so that its backlog
-//! need not cross the network. The reader switches to the leader, permanently, when that replica
-//! says so or is silent. The leader gets and answers all requests anyway.
+//! need not cross the network. The reader switches to the leader, permanently, when that follower
+//! ends the read or sends nothing for too long. The leader gets and answers all requests anyway.
 
 use std::collections::VecDeque;
 
@@ -54,7 +54,7 @@ impl ReaderShare {
     }
 }
 
-/// The replica that delivers to a reader.
+/// The replica of a stream that delivers to a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
     /// The reader is new: [`QueueClient::place_readers`] has not chosen yet.
@@ -74,11 +74,12 @@ pub(super) struct StreamReader {
     source: Source,
     /// The reader's position: the next message that it accepts has at least this stream offset.
     position: u64,
-    /// The most unsettled deliveries.
+    /// The most deliveries that may be unsettled at once.
     prefetch: u64,
     /// Whether each delivery is a chunk of messages.
     has_chunks: bool,
-    /// Link credit, which takes the place of the prefetch limit and the settlements.
+    /// The credit of an AMQP 1.0 link, which takes the place of the prefetch limit and the
+    /// settlements.
     link: Option<queue::Grant>,
     /// Whether the leader has yet to be sent a change of `link`, or the reader's position.
     has_unsent_change: bool,
@@ -223,8 +224,9 @@ impl StreamReader {
         }
     }
 
-    /// The number of the last delivery that the leader may send: as many as the client wants and
-    /// the `share` allows, but no fewer than were granted already.
+    /// The number of the last delivery that the leader may send. The limit is what the client's
+    /// prefetch or link credit and the reader's `share` of the connection allow, but never less
+    /// than was granted already.
     fn delivery_max(&self, share: ReaderShare) -> u64 {
         let written = self.accepted - self.unwritten.len() as u64;
         let wanted = match self.link {
@@ -240,9 +242,9 @@ impl StreamReader {
         (written_bytes + share.bytes).max(self.granted_bytes)
     }
 
-    /// Whether to send new credit to the leader. Credit has two limits, deliveries and bytes. It is
-    /// worth a message when one of them is used up or can be raised by a quarter of its window,
-    /// provided that the other would let the leader send.
+    /// Whether to send new credit to the leader. Credit has two limits, deliveries and bytes. An
+    /// update is worth sending when one limit is used up or can be raised by a quarter of its
+    /// window, provided that the other limit would let the leader send.
     fn is_credit_due(&self, share: ReaderShare) -> bool {
         if self.has_unsent_change {
             return true;
@@ -283,8 +285,8 @@ impl StreamReader {
         }
     }
 
-    /// Builds a resync request with position and credit, for a leader that may not know the reader
-    /// or its position.
+    /// Builds this reader's part of a request to repeat deliveries. It has the position and the
+    /// credit, for a leader that may not know the reader or its position.
     pub(super) fn restart(
         &mut self,
         consumer: u32,
@@ -331,8 +333,9 @@ impl QueueClient {
             .filter_map(|consumer| consumer.reader.as_mut())
     }
 
-    /// Chooses the replica at which each new reader begins. `has_follower` says whether this node
-    /// has a replica that does not lead.
+    /// Chooses the replica from which each new stream consumer begins to read: this node's follower
+    /// if there is one, or else the leader. `has_follower` says whether this node has a replica
+    /// that does not lead.
     #[inline]
     pub fn place_readers(&mut self, mut has_follower: impl FnMut() -> bool) {
         if !self.is_stream {
@@ -352,8 +355,9 @@ impl QueueClient {
         }
     }
 
-    /// Moves the positions and the credit of the readers on this node's replica into
-    /// [`queue::Resync::local`].
+    /// Copies the positions and the credit of the stream consumers that read from this node's
+    /// replica into [`queue::Resync::local`]. Removes their offsets from the leader's part of the
+    /// request, so that the leader does not read for them too.
     pub(super) fn separate_local(&mut self, request: &mut queue::Resync) {
         request.delivered_locally = std::mem::take(&mut self.delivered_locally);
         for entry in &mut request.consumers {
@@ -372,7 +376,8 @@ impl QueueClient {
         }
     }
 
-    /// Handles the word of this node's replica that it no longer delivers to `consumer`.
+    /// Handles the notice from this node's replica that it no longer delivers to `consumer`: the
+    /// leader takes over.
     pub(super) fn on_local_read_ended(&mut self, consumer: u32) {
         if let Some(reader) = self.reader_mut(consumer) {
             reader.switch_to_leader();
@@ -385,10 +390,11 @@ impl QueueClient {
         self.is_stream && self.all_readers().any(StreamReader::awaits_local_replica)
     }
 
-    /// Switches the readers to the leader for which this node's replica has been silent too long.
-    /// It may have stopped, lost a request, or fallen behind its leader.
+    /// Switches a stream consumer to the leader if this node's replica has sent it nothing for too
+    /// long. That replica may have stopped, lost a request, or fallen behind its leader.
     pub(super) fn time_out_local_reads(&mut self, now_ms: u64) {
-        // While the session skips deliveries, the silence is the client's fault.
+        // While the session skips deliveries because its client does not read, the replica is not
+        // to blame.
         let is_behind = self.is_behind;
         for reader in self.all_readers_mut() {
             let expects_delivery = reader.awaits_local_replica() && !is_behind;

@@ -2,6 +2,12 @@
 //!
 //! [`perform`] hands each kind of change to a function of its own. Those for nodes, moves, accounts
 //! and vhosts are in the modules of these names; those for queues and exchanges are here.
+//!
+//! Each command gets a *command id* from its position in the log. An object that the command
+//! creates takes that id as its own; for a queue, the id is called its *group*. The *proposer* is
+//! the node that has submitted a command. A *store* is the hidden queue in which a protocol keeps a
+//! vhost's state, and an *inbox* is the transient queue through which one node's clean MQTT
+//! sessions get their messages.
 
 use std::sync::Arc;
 
@@ -28,10 +34,11 @@ use super::{accounts, checks, nodes, vhosts};
 /// A command's id is its entry's index followed by a counter of this many bits.
 const ID_BITS: u32 = 16;
 
-/// The most ids, and so commands, that one entry can hold. Further commands are refused.
+/// The most command ids, and so commands, that one log entry can hold. Further commands in the
+/// entry are refused.
 pub const IDS_MAX: u64 = 1 << ID_BITS;
 
-/// The ids in a dry run lie above this one, which no real log reaches.
+/// The command ids in a dry run lie above this one, which no real log reaches.
 const DRY_RUN_IDS_ABOVE: u64 = u64::MAX / 4;
 
 const UNSUITABLE_PLACEMENT: Refusal = Refusal::Malformed("placement does not suit the queue");
@@ -53,8 +60,8 @@ pub(super) fn apply_entry(
             continue;
         }
 
-        // The entry's own version can be lower: a leader with a slow disk applies a switch later
-        // than its followers do.
+        // The version in the entry itself can be lower than the catalog's: a leader with a slow
+        // disk applies a switch of the format version later than its followers do.
         let agreed = meta.version.max(catalog.version());
         let result = decoded.and_then(|change| {
             check_admissible(&change, agreed, ids_used)?;
@@ -76,7 +83,8 @@ pub(super) fn apply_entry(
     }
 }
 
-/// The number of ids that are reserved for a change, whether or not it is performed.
+/// The number of command ids that are reserved for a change, whether or not it is performed. A
+/// change that can create several objects needs an id for each.
 fn ids_needed(change: &Change) -> u64 {
     match change {
         Change::Bootstrap(_) | Change::AddVhost(_) | Change::SetMigration { .. } => VHOST_IDS,
@@ -85,8 +93,8 @@ fn ids_needed(change: &Change) -> u64 {
     }
 }
 
-/// Refuses a change that needs a newer format version than `agreed`, or whose entry has run out of
-/// ids. `ids_used` includes the change's own.
+/// Refuses a change that needs a newer format version than `agreed`, or whose log entry has run out
+/// of command ids. `ids_used` counts the entry's ids so far, including those of this change.
 fn check_admissible(change: &Change, agreed: u16, ids_used: u64) -> Result<(), Refusal> {
     let since = change.since();
     if since > agreed {
@@ -176,16 +184,17 @@ impl Catalog {
     }
 }
 
-/// Performs a change as it was proposed. Nodes may have been forgotten, or a migration may have
-/// begun, since it was.
+/// Performs a change from the log, after allowing for what may have happened since it was proposed.
+/// Nodes that were removed from the cluster are dropped from its placement, and the change is
+/// refused if a migration of its vhost now forbids it.
 fn perform_proposed(edit: &mut Edit<'_>, mut change: Change) -> Result<Outcome, Refusal> {
     nodes::omit_forgotten(edit.catalog, &mut change);
     edit.catalog.check_not_migrating(&change)?;
     perform_and_report(edit, change)
 }
 
-/// Performs all `changes` or none, each with an id of its own. They are made on a copy of the
-/// catalog, which replaces it if none is refused.
+/// Performs all `changes` or none, each with a command id of its own. They are made on a copy of
+/// the catalog, which replaces the original if no change is refused.
 fn perform_all(edit: &mut Edit<'_>, changes: Vec<Change>) -> Result<(), Refusal> {
     let mut catalog = edit.catalog.clone();
     let mut effects = Vec::new();
@@ -462,8 +471,8 @@ fn declare_queue(edit: &mut Edit<'_>, declare: DeclareQueue) -> Result<Outcome, 
         return Ok(Outcome::Queue(existing));
     }
 
-    // The proposer has validated the arguments by its own build's rules. The machine only reads
-    // them.
+    // The proposer has validated the arguments by its own build's rules. The state machine does not
+    // validate them again, so that all builds apply the log alike.
     checks::check_queue_flags(Kind::from_arguments(&declare.arguments), &declare)?;
     check_placement(edit.catalog, &declare)?;
     if let Some(owner) = declare.exclusive_owner {
@@ -481,7 +490,8 @@ fn declare_queue(edit: &mut Edit<'_>, declare: DeclareQueue) -> Result<Outcome, 
     Ok(Outcome::Queue(queue))
 }
 
-/// Checks that a transient queue has a live home, and that any other queue has replicas.
+/// Checks that the node incarnation that is to host a transient queue is alive, and that any other
+/// queue has replicas.
 fn check_placement(catalog: &Catalog, declare: &DeclareQueue) -> Result<(), Refusal> {
     match &declare.placement {
         Placement::Transient { home } if declare.is_transient() => check_alive(catalog, *home),
@@ -549,8 +559,8 @@ fn adopt_queue(
         return Err(UNSUITABLE_PLACEMENT);
     }
 
-    // The replicas may know placements and settings from lost entries. The adoption has to count as
-    // a later decision.
+    // The replicas may know placements and settings from lost log entries. The adoption gets a new
+    // epoch, so that the replicas take it for a later decision.
     let stored_epoch = *placement_epoch;
     *placement_epoch = adoption_id;
 
@@ -583,7 +593,7 @@ fn adopt_queue(
     Ok(())
 }
 
-/// Creates a protocol's store, unless it exists.
+/// Creates the hidden queue in which a protocol keeps a vhost's state (a store), unless it exists.
 fn declare_store(
     edit: &mut Edit<'_>,
     vhost: VhostName,
@@ -602,7 +612,7 @@ fn declare_store(
 }
 
 /// Adds `entry` to the log entries that a queue's replicas must skip. Does nothing for the hidden
-/// queue of an exchange, for which a snapshot has no place to store them.
+/// queue of an exchange, because the snapshot format cannot store skipped entries for such a queue.
 fn skip_entry(edit: &mut Edit<'_>, group: GroupId, entry: u64) {
     let Some(queue) = edit.catalog.queue_by_group(group).cloned() else {
         return;

@@ -1,9 +1,9 @@
 //! Arguments of declarations: their validation, their meaning, and when two declarations are
 //! equivalent.
 //!
-//! The proposer of a declaration calls [`validate`]. The machine only reads arguments and treats an
-//! invalid one as absent, so that all builds apply a log in the same way. `arguments/keys.rs` has
-//! the table of queue arguments.
+//! The node that proposes a declaration calls [`validate`]. The state machine only reads arguments
+//! and treats an invalid one as absent, so that all builds apply a log in the same way.
+//! `arguments/keys.rs` has the table of queue arguments.
 
 use bytes::Bytes;
 use warren_model::exchange;
@@ -111,8 +111,9 @@ pub fn since(argument: &str) -> u16 {
         .map_or(version::FIRST, |key| key.since)
 }
 
-/// Checks the de-duplication arguments of an exchange that is to be created. Only the proposer
-/// calls this, because the first release's machine accepts any values.
+/// Checks the de-duplication arguments of an exchange that is to be created. Only the node that
+/// proposes the declaration calls this. The state machine must not, because that of the first
+/// release accepts any values.
 ///
 /// # Errors
 ///

@@ -1,8 +1,9 @@
 //! Bounds what a tenant can put into the metadata: the size of a change, the number of policies and
 //! parameters, and the work of matching policies.
 //!
-//! Sizes are checked before a change is proposed. Numbers and work are checked by the machine, and
-//! work is counted in steps, so that all nodes agree.
+//! Sizes are checked before a change is proposed. The numbers of objects and the matching work are
+//! checked by the state machine. That work is counted in steps of the regular expression matcher
+//! instead of in time, so that all nodes reach the same result.
 
 use std::sync::Arc;
 
@@ -19,15 +20,16 @@ use super::refusal::Refusal;
 const TEXT_BYTES_MAX: usize = 4 << 10;
 /// The limit for a parameter's value as JSON, and for the pattern of a permission, in bytes.
 const VALUE_BYTES_MAX: usize = 64 << 10;
-/// The limit for the policies of a vhost, and for the parameters of the cluster.
+/// The limit on the number of policies in a vhost, and on the number of parameters in the cluster.
 const COUNT_MAX: usize = 1_000;
-/// The budget for matching all policies of a vhost against all names in it, which setting a policy
-/// does. The names share these steps, which take about half a second.
+/// The budget, in matcher steps, for matching all policies of a vhost against all its queue and
+/// exchange names, as setting a policy does. The names share the budget equally. So many steps take
+/// about half a second.
 const VHOST_STEPS: usize = 1 << 24;
-/// The steps that one name may take however many names there are. They are enough for a thousand
-/// patterns like `^orders`, or for 64 like `\.dead$` and a name of 120 bytes.
+/// The matcher steps that one name is always allowed, however many names the vhost has. They are
+/// enough for a thousand patterns like `^orders`, or for 64 like `\.dead$` and a name of 120 bytes.
 const NAME_STEPS_MIN: usize = 8 << 10;
-/// The most steps that one name may take, however few names there are.
+/// The most matcher steps that one name may take, however few names the vhost has.
 const NAME_STEPS_MAX: usize = 64 << 10;
 
 impl Change {
@@ -105,7 +107,7 @@ fn check_permission_len(pattern: &str) -> Result<(), Refusal> {
 }
 
 impl Catalog {
-    /// Refuses a parameter if there would be too many with it.
+    /// Refuses to set a runtime parameter if the cluster would then have too many of them.
     pub(super) fn check_parameter(&self, parameter: &Parameter) -> Result<(), Refusal> {
         let mut count = self.parameters.len();
         if !self.parameters.contains_key(&parameter.key()) {
@@ -116,8 +118,8 @@ impl Catalog {
 }
 
 impl VhostContents {
-    /// Refuses a policy if there would be too many, or if matching them would take too long for a
-    /// name.
+    /// Refuses a policy if the vhost would then have too many policies, or if matching them against
+    /// one of its queue or exchange names would take too many steps.
     pub(super) fn check_policy(&self, policy: &Policy) -> Result<(), Refusal> {
         let key = policy.key();
         let mut policies: Vec<&Policy> = self

@@ -1,5 +1,5 @@
-//! Which node runs each bridge (a shovel or a federation link). The nodes decide; the machine only
-//! orders their leases.
+//! The leases that say which node runs each bridge (a shovel or a federation link). The nodes
+//! themselves decide who takes a lease; the state machine only puts their attempts in order.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,8 @@ pub struct BridgeLease {
     pub holder: Option<NodeIncarnation>,
 }
 
-/// An operation on a bridge's lease, or one that needs the lease.
+/// An operation on the lease for a shovel or federation link, or one that only the lease's holder
+/// may perform.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseStep {
     /// Makes this incarnation the holder, in a new epoch.
@@ -24,7 +25,8 @@ pub enum LeaseStep {
     Release,
     /// Deletes the lease, because the bridge was removed and nothing is left to clean up.
     Forget,
-    /// Stores a shovel's checkpoint and its substitute queue, if this parameter has them. Deletes
-    /// the shovel if it has no more messages to move.
+    /// Stores the shovel's checkpoint, and the name of the server-named queue that it uses in place
+    /// of its configured queue, if this parameter has them. Deletes the shovel if it has no more
+    /// messages to move.
     Record(Box<Parameter>),
 }

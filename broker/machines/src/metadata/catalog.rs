@@ -2,6 +2,18 @@
 //!
 //! A [`Catalog`] is the machine's whole state. It consists of persistent maps and is cheap to
 //! clone, so one is published after each apply. Only `edit.rs` and the modules above it change it.
+//!
+//! A queue's *group* is its unique id, which is also that of its Raft group if it is replicated. A
+//! *command id* is derived from a command's position in the log, so later commands have greater
+//! ids. An *incarnation* is one lifetime of a node's process.
+//!
+//! Clients cannot see *hidden* queues. These are the queues in which exchanges keep messages;
+//! *stores*, in which a protocol keeps a vhost's state, such as MQTT sessions; and *ended* queues,
+//! which were deleted but may still have dead-lettered messages to forward. An *inbox* is the
+//! transient queue through which one node's clean MQTT sessions get their messages.
+//!
+//! A *bridge* is a shovel or a federation link. A *forgotten* node was removed from the cluster for
+//! good. A *migration* moves a vhost in from another broker.
 
 use std::net::IpAddr;
 use std::ops::Bound;
@@ -35,13 +47,16 @@ use crate::auth::LoginAttempt;
 pub struct Catalog {
     /// The cluster's id; empty until the cluster has been bootstrapped.
     pub(super) cluster_id: String,
+    /// The secret key that signs the web console's sign-in tokens.
     pub(super) token_key: String,
-    /// The revoked console tokens of users from other backends, by bucket.
+    /// The revoked web console tokens of users from external authentication backends. The key is
+    /// the bucket to which the user's name hashes.
     pub(super) revoked_tokens: OrdMap<u8, Arc<RevokedTokens>>,
     /// The id of the latest command that may have changed a route.
     pub(super) routing_version: u64,
-    /// The agreed format version; 0 in an empty catalog.
+    /// The format version that all nodes have agreed to use; 0 in an empty catalog.
     pub(super) version: u16,
+    /// Which requests of each node were applied, so that a retried request is not performed twice.
     pub(super) requests: Requests,
     pub(super) nodes: OrdMap<NodeId, Arc<Node>>,
     /// Nodes that were removed for good; others may have joined under their names.
@@ -53,22 +68,28 @@ pub struct Catalog {
     /// The runtime parameters, by vhost, component and name; global parameters have neither vhost
     /// nor component.
     pub(super) parameters: OrdMap<ParameterKey, Arc<Parameter>>,
+    /// Which node may run each shovel or federation link, by the id of that shovel or link.
     pub(super) bridge_leases: OrdMap<u64, BridgeLease>,
+    /// The client connections whose `connection.closed` event another node must publish if their
+    /// own node dies.
     pub(super) connections: OrdMap<SessionId, Arc<TrackedConnection>>,
     pub(super) vhosts: OrdMap<VhostName, VhostContents>,
-    /// All queues of the cluster, including hidden and ended ones.
+    /// All queues of the cluster by group id, including hidden queues and deleted ones that still
+    /// forward dead-lettered messages.
     pub(super) groups: OrdMap<GroupId, Arc<Queue>>,
     /// The number of streams in `groups`.
     pub(super) stream_count: usize,
-    /// The filters of each inbox and store.
+    /// The topic patterns that the sessions of each inbox and protocol store subscribe to, by that
+    /// queue's group id.
     pub(super) filters: OrdMap<GroupId, Filters>,
-    /// Exclusive queues by owner.
+    /// The exclusive queues, as pairs of the owning session and the queue's group id.
     pub(super) exclusive: OrdSet<(SessionId, GroupId)>,
     /// Transient queues by the node incarnation that hosts them.
     pub(super) transient: OrdSet<(NodeIncarnation, GroupId)>,
     /// The number of replicas and preferred leaders on each node. Nodes with none have no entry.
     pub(super) load: OrdMap<NodeId, Load>,
-    /// The replicated queues by their layout. No set is empty.
+    /// The replicated queues, grouped so that those with equal placement and placement settings (a
+    /// layout) are in one set. No set is empty.
     pub(super) layouts: OrdMap<Layout, OrdSet<GroupId>>,
     /// The non-durable exchanges, by vhost and name.
     pub(super) transient_exchanges: OrdSet<(VhostName, ExchangeName)>,
@@ -85,9 +106,11 @@ pub(super) struct VhostContents {
     pub(super) queues: OrdMap<QueueName, Arc<Queue>>,
     /// The names in `queues` that belong to [inboxes](Queue::is_inbox).
     pub(super) inboxes: OrdSet<QueueName>,
-    /// The groups of the protocols' stores, by name. A store exists once a client has needed it.
+    /// The group ids of the hidden queues in which protocols keep their state (stores), by name. A
+    /// store exists once a client has needed it.
     pub(super) stores: OrdMap<QueueName, GroupId>,
-    /// The groups of the [ended](Queue::is_ended) queues.
+    /// The group ids of the [ended](Queue::is_ended) queues: deleted ones that may still have
+    /// dead-lettered messages to forward.
     pub(super) ended: OrdSet<GroupId>,
     /// The vhost's bindings, sorted by source.
     pub(super) bindings: OrdMap<BindingKey, Arc<Binding>>,
@@ -97,7 +120,8 @@ pub(super) struct VhostContents {
     pub(super) memory: usize,
 }
 
-/// The identity of a binding. Sorts by source first.
+/// The identity of a binding, which is its key in the catalog's maps (not AMQP's binding key).
+/// Sorts by source exchange first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BindingKey {
     source: ExchangeName,
@@ -178,7 +202,8 @@ impl VhostContents {
         }
     }
 
-    /// The number of [listed](Queue::is_listed) queues.
+    /// The number of queues that operators see [listed](Queue::is_listed), which excludes hidden
+    /// queues and inboxes.
     pub(super) fn queue_count(&self) -> usize {
         self.queues.len() - self.inboxes.len()
     }
@@ -191,7 +216,7 @@ impl VhostContents {
         EffectivePolicies::for_exchange(self.policies.values(), name)
     }
 
-    /// Adds a binding to both indexes of bindings.
+    /// Adds a binding to the index by source and to the index by destination.
     pub(super) fn insert_binding(&mut self, binding: Arc<Binding>) {
         let key = BindingKey::of(&binding);
         self.incoming
@@ -200,7 +225,8 @@ impl VhostContents {
         self.bindings.insert(key, binding);
     }
 
-    /// Removes a binding from both indexes of bindings, if it is there.
+    /// Removes a binding from the index by source and from the index by destination, if it is
+    /// there.
     pub(super) fn remove_binding(&mut self, binding: &Binding) {
         let key = BindingKey::of(binding);
         if let Some(removed) = self.bindings.remove(&key) {
@@ -257,7 +283,8 @@ impl Catalog {
         &self.token_key
     }
 
-    /// The revoked console tokens of the users from other backends whose names hash to `bucket`.
+    /// The revoked web console tokens of the users from external authentication backends whose
+    /// names hash to `bucket`.
     pub fn revoked_tokens(&self, bucket: u8) -> Arc<RevokedTokens> {
         self.revoked_tokens
             .get(&bucket)
@@ -277,8 +304,8 @@ impl Catalog {
         self.version.max(version::FIRST)
     }
 
-    /// The names of the nodes that do not support a format version, or that are down and may return
-    /// with an older build.
+    /// The names of the nodes that prevent a switch to the format `version`: those that do not
+    /// support it, and those that are down and so may return with an older build.
     pub fn nodes_behind(&self, version: u16) -> Vec<&str> {
         self.nodes
             .values()
@@ -299,7 +326,8 @@ impl Catalog {
             .ok_or_else(|| Refusal::NoVhost(vhost.into()))
     }
 
-    /// The record of the vhost's migration, running or finished; `None` if it never had one.
+    /// The record of the vhost's migration from another broker, running or finished; `None` if the
+    /// vhost never had one.
     pub fn migration(&self, vhost: &str) -> Option<&Migration> {
         self.vhost(vhost)?.migration.as_deref()
     }
@@ -359,7 +387,8 @@ impl Catalog {
         self.vhosts.get(vhost)?.queues.get(name)
     }
 
-    /// Looks up a queue by its group. Hidden and ended queues are found too.
+    /// Looks up a queue by its group id. Unlike the lookup by name, this also finds hidden queues,
+    /// and deleted ones that still forward dead-lettered messages.
     pub fn queue_by_group(&self, group: GroupId) -> Option<&Arc<Queue>> {
         self.groups.get(&group)
     }
@@ -369,14 +398,16 @@ impl Catalog {
         self.groups.keys().next_back().copied().unwrap_or(0)
     }
 
-    /// Whether a queue with this group exists. An ended queue counts as deleted.
+    /// Whether a queue with this group id exists. A deleted queue that only stays to forward its
+    /// dead-lettered messages does not count.
     pub fn has_queue(&self, group: GroupId) -> bool {
         self.groups
             .get(&group)
             .is_some_and(|queue| !queue.is_ended())
     }
 
-    /// The deleted queues of a vhost that may still hold dead letters, oldest first.
+    /// The deleted queues of a vhost that may still have dead-lettered messages to forward, oldest
+    /// first.
     pub fn ended_queues(&self, vhost: &str) -> impl Iterator<Item = &Arc<Queue>> {
         self.vhosts
             .get(vhost)
@@ -385,13 +416,15 @@ impl Catalog {
             .filter_map(|group| self.groups.get(group))
     }
 
-    /// Looks up a protocol's store by its name. A store exists once a client has needed it.
+    /// Looks up by name the hidden queue in which a protocol keeps the vhost's state, such as MQTT
+    /// sessions. Such a store exists once a client has needed it.
     pub fn store(&self, vhost: &str, name: &str) -> Option<&Arc<Queue>> {
         let group = self.vhosts.get(vhost)?.stores.get(name)?;
         self.groups.get(group)
     }
 
-    /// The protocols' stores in a vhost, sorted by name.
+    /// The hidden queues in which protocols keep this vhost's state, such as MQTT sessions, sorted
+    /// by name.
     pub fn stores(&self, vhost: &str) -> impl Iterator<Item = &Arc<Queue>> {
         self.vhosts
             .get(vhost)
@@ -420,7 +453,8 @@ impl Catalog {
             .ok_or_else(|| Refusal::NoExchange(Resource::exchange(vhost, name)))
     }
 
-    /// The filters of an inbox or a store; `None` if it has never set any.
+    /// The topic patterns that the sessions of the inbox or store `group` subscribe to; `None` if
+    /// that queue has never set any.
     pub fn filters(&self, group: GroupId) -> Option<&Filters> {
         self.filters.get(&group)
     }
@@ -518,13 +552,15 @@ impl Catalog {
             .map(|(id, forgotten)| (*id, forgotten))
     }
 
-    /// Whether the node with that data directory was removed for good.
+    /// Whether `node` was removed from the cluster for good, and that removal has banned its data
+    /// directory `data_dir_id`.
     pub fn is_forgotten(&self, node: NodeId, data_dir_id: u64) -> bool {
         let forgotten = self.forgotten.get(&node);
         forgotten.is_some_and(|forgotten| data_dir_id <= forgotten.until)
     }
 
-    /// Whether the node was forgotten and has not rejoined.
+    /// Whether the node was removed from the cluster and has not joined again with a new data
+    /// directory.
     pub fn is_gone(&self, node: NodeId) -> bool {
         self.forgotten.contains_key(&node) && !self.nodes.contains_key(&node)
     }
@@ -639,8 +675,8 @@ impl Catalog {
             .flat_map(move |contents| contents.incoming(destination))
     }
 
-    /// The sessions of this incarnation that own exclusive queues, each once, in order. The
-    /// pseudo-session that owns the inboxes is left out.
+    /// The sessions of the node incarnation `process` that own exclusive queues, each once, in
+    /// ascending order. The pseudo-session that owns the node's inboxes is left out.
     pub fn exclusive_owners(&self, process: NodeIncarnation) -> impl Iterator<Item = SessionId> {
         let last_key = (process.session(u64::MAX), GroupId::MAX);
         let next_owner = move |previous: &SessionId| {
@@ -668,7 +704,8 @@ impl Catalog {
         self.stream_count
     }
 
-    /// All bridge leases, each with the id of its bridge.
+    /// The leases that say which node runs each bridge (a shovel or a federation link), each with
+    /// the id of its bridge.
     pub fn bridge_leases(&self) -> impl Iterator<Item = (u64, BridgeLease)> {
         self.bridge_leases
             .iter()
@@ -728,7 +765,8 @@ impl Catalog {
         }
     }
 
-    /// Counts one more queue with these replicas and this preferred leader.
+    /// Adds one queue to the nodes' load counts: a replica for each of `replicas`, and a preferred
+    /// leadership for `leader`.
     pub(super) fn add_load(&mut self, replicas: &[NodeId], leader: NodeId) {
         for node in replicas {
             self.load.entry(*node).or_default().replicas += 1;

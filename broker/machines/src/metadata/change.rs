@@ -1,5 +1,11 @@
 //! The commands of the metadata machine. These types are also the format of its log: see
 //! `codec.rs`.
+//!
+//! The *proposer* of a change is the node that submits it to the log. A queue's *group* is its
+//! unique id, and an *incarnation* is one lifetime of a node's process. A *store* is the hidden
+//! queue in which a protocol keeps a vhost's state, such as MQTT sessions. An *inbox* is the
+//! transient queue through which one node's clean MQTT sessions get their messages. A *bridge* is a
+//! shovel or a federation link. A *migration* moves a vhost in from another broker.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +32,7 @@ use super::refusal::Refusal;
 use super::requests::Request;
 use crate::auth::PasswordHash;
 
-/// A change of the metadata. Proposed anywhere, applied everywhere.
+/// A change of the metadata. Any node can propose one, and every node applies it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Change {
     /// Sets the cluster id and creates the first vhost and user. Has no effect on a cluster that
@@ -71,8 +77,9 @@ pub enum Change {
         /// The token's id.
         token: u64,
     },
-    /// Revokes a console token of a user from another backend. Such users are hashed into buckets,
-    /// because their number has no bound.
+    /// Revokes a web console token of a user from an external authentication backend. The
+    /// revocations are stored by a hash bucket of the user's name, because the number of such users
+    /// has no bound.
     RevokeExternalToken {
         /// The bucket to which the user hashes.
         bucket: u8,
@@ -94,7 +101,8 @@ pub enum Change {
     DeleteExchange(DeleteExchange),
     /// Creates a queue, or checks that the existing one is equivalent. The reply has the queue.
     DeclareQueue(DeclareQueue),
-    /// Creates a protocol's store, unless it exists.
+    /// Creates the hidden queue in which a protocol keeps a vhost's state (a store), unless it
+    /// exists.
     DeclareStore {
         /// The vhost that the store serves.
         vhost: VhostName,
@@ -109,8 +117,8 @@ pub enum Change {
         /// The queue's group.
         group: GroupId,
     },
-    /// Deletes the queue. If it may have dead letters, it stays as an ended queue. Also succeeds if
-    /// it does not exist.
+    /// Deletes the queue. If it may have dead-lettered messages to forward, it stays as a hidden,
+    /// ended queue until they are forwarded. Also succeeds if the queue does not exist.
     DeleteQueue {
         /// The queue's group.
         group: GroupId,
@@ -124,29 +132,29 @@ pub enum Change {
         replicas: Vec<NodeId>,
         /// The preferred leader; 0: any.
         leader: NodeId,
-        /// Replaces what operators have asked for the queue's placement.
+        /// The operators' constraints on the queue's placement, which replace the stored ones.
         wish: Wish,
-        /// The placement on which the change was planned. If it is given, and the queue has another
-        /// one by now, the change does nothing.
+        /// The queue's placement at the time when this change was planned. If it is given, and the
+        /// queue's placement differs by now, the change does nothing.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expected: Option<Box<Placement>>,
     },
-    /// Records that a new node has got its share of the replicas and leaders.
+    /// Records that the reconciler has given a new node its fair share of the replicas and leaders.
     ShareAssigned {
         /// The node that no longer awaits its share.
         node: NodeId,
     },
-    /// Reports that the queue's group now consists of exactly the target replicas of this placement
-    /// epoch.
+    /// Reports that a move is complete: the members of the queue's Raft group are now exactly the
+    /// target replicas of this placement epoch.
     QueueMoved {
         /// The queue's group.
         group: GroupId,
         /// The epoch of the move that is complete.
         placement_epoch: u64,
     },
-    /// Declares a queue for the stored replicas of `group`, whose declaration was in a lost entry.
-    /// If only the queue's last move was lost, the queue gets the placement of `declare`, and
-    /// nothing else changes.
+    /// Declares a queue for the replicas of `group` that nodes still have on disk, after the
+    /// metadata have lost the log entry that declared the queue. If only the queue's last move was
+    /// lost, the queue gets the placement of `declare`, and nothing else changes.
     AdoptQueue {
         /// The group of the stored replicas.
         group: GroupId,
@@ -172,7 +180,8 @@ pub enum Change {
     Bind(Bind),
     /// Removes a binding. Also succeeds if it does not exist.
     Unbind(Bind),
-    /// Adds and removes filters of an inbox or a store. Also succeeds if that queue does not exist.
+    /// Adds and removes topic patterns that the sessions of an inbox or a store subscribe to. Also
+    /// succeeds if that queue does not exist.
     ChangeFilters(ChangeFilters),
     /// Announces that an incarnation of a node is running. This ends the node's earlier
     /// incarnations.
@@ -185,7 +194,8 @@ pub enum Change {
         address: String,
         /// The node's failure domain; empty: none.
         zone: String,
-        /// The id of the data directory, which is the first incarnation that used it; 0: unknown.
+        /// The id of the node's data directory, which is the number of the first incarnation that
+        /// used the directory; 0: unknown.
         data_dir_id: u64,
         /// The highest format version that the node supports.
         version: u16,
@@ -213,7 +223,8 @@ pub enum Change {
         name: String,
         /// The address at which other nodes reach this one. No other member may have it.
         address: String,
-        /// The id of the node's data directory, which is the first incarnation that used it.
+        /// The id of the node's data directory, which is the number of the first incarnation that
+        /// used the directory.
         data_dir_id: u64,
     },
     /// Forced recovery after quorum loss: the cluster continues with the survivors' data and
@@ -296,12 +307,12 @@ pub enum Change {
         /// The parameter's name.
         name: String,
     },
-    /// Performs a step on a bridge's lease. Does nothing unless the lease still has the given
-    /// epoch.
+    /// Takes, releases or deletes the lease by which a node runs a shovel or federation link, or
+    /// records the shovel's progress. Does nothing unless the lease still has the given epoch.
     BridgeLease {
         /// The bridge's id.
         bridge: u64,
-        /// The epoch that the proposer has seen; 0: the bridge had no lease.
+        /// The lease's epoch as the proposer has seen it; 0: the bridge had no lease.
         epoch: u64,
         /// What to do if the epoch is still current.
         step: LeaseStep,
@@ -320,7 +331,8 @@ pub enum Change {
     Migrate {
         /// The vhost that migrates.
         vhost: VhostName,
-        /// The revision of the record on which the change was decided.
+        /// The revision of the migration record that the proposer had read when it decided on the
+        /// change.
         revision: u64,
         /// The change to make.
         change: Box<Change>,
@@ -330,15 +342,16 @@ pub enum Change {
         /// The vhost that gets the exchange.
         vhost: VhostName,
     },
-    /// Adds tracked connections, and then removes some.
+    /// Starts and then stops tracking client connections. If a tracked connection's node dies,
+    /// another node publishes its `connection.closed` event.
     TrackConnections {
         /// The connections to track from now on.
         added: Vec<(SessionId, TrackedConnection)>,
         /// The connections that need no more tracking.
         removed: Vec<SessionId>,
     },
-    /// Sets the addresses at which clients reach an incarnation. Does nothing unless it is its
-    /// node's latest one.
+    /// Sets the addresses at which clients reach a node. Does nothing unless `process` is the
+    /// node's latest incarnation.
     Advertise {
         /// The incarnation whose addresses these are.
         process: NodeIncarnation,
@@ -424,8 +437,10 @@ impl Change {
     }
 
     /// The format version that introduced this change. The change is refused until the cluster has
-    /// agreed on that version, because some node might not understand it. A new field or value,
-    /// such as a new exchange type, gets an arm with a guard.
+    /// agreed on that version, because some node might not understand it.
+    ///
+    /// When you add a field or a value to an existing change, such as a new exchange type, add a
+    /// match arm with a guard for it here.
     pub fn since(&self) -> u16 {
         match self {
             Self::DeclareExchange(declare)
@@ -501,8 +516,9 @@ impl Change {
     }
 
     /// Checks that a cluster with the format version `agreed` would obey all of this change,
-    /// including its arguments. Only the proposer calls this: the machine must accept the arguments
-    /// that an older build accepts and ignores.
+    /// including its arguments. Only the node that proposes the change calls this. The state
+    /// machine must not, because it has to accept the arguments that an older build accepts and
+    /// ignores.
     ///
     /// # Errors
     ///
@@ -531,7 +547,7 @@ impl Change {
     }
 
     /// The name of the declaration's argument that needs the highest format version, with that
-    /// version. `None` if no argument matters.
+    /// version. `None` if the change has no argument that could need a newer version.
     fn newest_argument(&self) -> Option<(&str, u16)> {
         match self {
             Self::DeclareQueue(declare) => declare
@@ -584,8 +600,8 @@ pub struct DescribeVhost {
     pub defaults: VhostDefaults,
 }
 
-/// What a vhost begins with. It is part of the change that creates the vhost, so no client finds
-/// the vhost without it.
+/// The limits, policies and users that a new vhost begins with. They are part of the change that
+/// creates the vhost, so no client finds the vhost without them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VhostDefaults {
     /// The limits on the vhost's connections and queues.
@@ -627,8 +643,8 @@ pub struct DeclareExchange {
     /// Optional arguments, such as `alternate-exchange`.
     #[serde(with = "super::codec::table")]
     pub arguments: Table,
-    /// The placement of the exchange's hidden queue, if its type has one. Ignored unless the
-    /// exchange is new.
+    /// The placement of the hidden queue in which a delayed or recent-history exchange keeps its
+    /// messages. Ignored unless the exchange is new.
     pub delays: Option<Placement>,
 }
 
@@ -724,8 +740,8 @@ impl Binding {
 }
 
 impl Migration {
-    /// The change that stores this record. It is refused if the stored record has another revision
-    /// by then.
+    /// Builds the change that stores this migration record for `vhost`. That change is refused if
+    /// the stored record has another revision when it is applied.
     pub fn store(self, vhost: &VhostName) -> Change {
         Change::SetMigration {
             vhost: vhost.clone(),

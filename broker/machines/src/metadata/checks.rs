@@ -1,5 +1,6 @@
-//! Validation of changes. Connections run these checks against the view, and the machine runs the
-//! same ones.
+//! Validation of changes. A connection runs these checks against its node's copy of the metadata
+//! before it proposes a change, and the state machine runs the same ones when it applies the
+//! change.
 //!
 //! Each function checks in the order in which clients expect the errors. A check also reports if
 //! the change is already in effect, so that nothing needs to be proposed.
@@ -360,8 +361,10 @@ impl Catalog {
         Ok(())
     }
 
-    /// Refuses a change that the next copy of a vhost's definitions would undo, or that would leave
-    /// its source locked.
+    /// Refuses a change that would disturb the migration of its vhost from another broker. Until
+    /// the switch is committed, it refuses changes of the vhost's definitions, because the next
+    /// copy from the source broker would undo them. It also refuses to delete the vhost while that
+    /// would leave clients locked out of the source broker.
     pub(super) fn check_not_migrating(&self, change: &Change) -> Result<(), Refusal> {
         #[expect(
             clippy::wildcard_enum_match_arm,

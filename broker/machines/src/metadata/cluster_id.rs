@@ -2,8 +2,8 @@
 //!
 //! An id is `ID` at first, and `ID.COUNT.SURVIVORS` after a forced recovery.
 
-/// The lowest bit of an epoch's forced recovery count. Ordinary membership changes use the bits
-/// below it.
+/// The position of the lowest bit of the forced recovery count within an epoch of the metadata
+/// group. Ordinary membership changes use the bits below it.
 const COUNT_BIT: u32 = 56;
 
 /// The epoch of the metadata group's forced recovery number `count`.

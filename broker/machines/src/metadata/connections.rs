@@ -1,9 +1,10 @@
 //! The connections that are tracked while somebody listens for `connection.closed` on the event
 //! exchange.
 //!
-//! A node that dies cannot report the end of its connections. So it records each of them here
-//! before it reports its start, and removes it after it has reported its end. Another node reports
-//! those that are left.
+//! A node that dies cannot publish `connection.closed` for its connections. So a node records each
+//! connection in the metadata before it publishes `connection.created`, and removes the record
+//! after it has published `connection.closed`. If the node dies, another node publishes the event
+//! for the records that are left.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -28,7 +29,8 @@ impl Catalog {
         self.connections.get(&session)
     }
 
-    /// The sessions of this incarnation's tracked connections.
+    /// The sessions of the tracked connections that belong to `process`, one lifetime of a node's
+    /// process.
     pub fn tracked_sessions(&self, process: NodeIncarnation) -> impl Iterator<Item = SessionId> {
         let first = process.session(0);
         let last = process.session(u64::MAX);
@@ -37,8 +39,9 @@ impl Catalog {
             .map(|(session, _)| *session)
     }
 
-    /// The sessions of the tracked connections that are [given up](Catalog::is_given_up). The cost
-    /// does not depend on the number of other connections.
+    /// The sessions of the tracked connections that the cluster has [given
+    /// up](Catalog::is_given_up), because their node was marked down, has restarted or has left.
+    /// The cost does not depend on the number of other connections.
     pub fn given_up_sessions(&self) -> impl Iterator<Item = SessionId> {
         let first_session = self.connections.keys().next().copied();
         let first_of_each_node = std::iter::successors(first_session, move |session| {

@@ -3,6 +3,12 @@
 //!
 //! Nothing here refuses a change: the callers have checked it, or are restoring a snapshot. A
 //! mutation of an object that does not exist does nothing.
+//!
+//! A queue's *group* is its unique id. Clients cannot see *hidden* queues. These are the queues in
+//! which exchanges keep messages; *stores*, in which a protocol keeps a vhost's state, such as MQTT
+//! sessions; and *ended* queues, which were deleted but may still have dead-lettered messages to
+//! forward. An *inbox* is the transient queue through which one node's clean MQTT sessions get
+//! their messages.
 
 use std::sync::Arc;
 
@@ -45,7 +51,8 @@ impl Edit<'_> {
         self.catalog.routing_version = self.id;
     }
 
-    /// Reports a change of a setting that the command makes as one of its parts.
+    /// Emits the effect that reports `part`, a change of a setting that the current command
+    /// implies. For example, deleting a user also clears the user's permissions.
     pub(super) fn report_setting(&mut self, part: Change) {
         self.effects.push(Effect::SettingChanged(Box::new(part)));
     }
@@ -162,8 +169,8 @@ impl Edit<'_> {
         }
     }
 
-    /// Gives each store the vhost's policies in encoded form. A store matches them itself, against
-    /// the names of the queues that its parts stand for.
+    /// Gives each protocol store of the vhost the current policies, as JSON. A store matches the
+    /// policies itself, against the queue names that its parts, such as MQTT sessions, stand for.
     fn apply_policies_to_stores(&mut self, vhost: &str) {
         let policies = Policies::encode(self.catalog.vhosts[vhost].policies.values());
         let outdated: Vec<_> = self
@@ -215,9 +222,10 @@ impl Edit<'_> {
         }
     }
 
-    /// Sends the settings again to every queue that was reconfigured or whose settings differ from
-    /// its arguments. A new format version can carry more settings, and builds differ in how they
-    /// interpret policies.
+    /// Recomputes the queues' settings after the format version was raised. Sends them again to
+    /// every queue that was ever reconfigured, or whose settings differ from what its arguments
+    /// alone give. This is needed because a new format version can carry more settings, and builds
+    /// differ in how they interpret policies.
     pub(super) fn reconfigure_queues(&mut self) {
         let version = self.catalog.version();
         let queues: Vec<_> = self
@@ -374,7 +382,8 @@ impl Edit<'_> {
         self.invalidate_routes();
     }
 
-    /// Adds a protocol's store. `configured` becomes its [`Queue::configured`].
+    /// Adds the hidden queue in which a protocol keeps a vhost's state (a store). `configured` is
+    /// the id of the command that last changed the store's settings: see [`Queue::configured`].
     pub(super) fn add_store(
         &mut self,
         vhost: VhostName,
@@ -401,8 +410,9 @@ impl Edit<'_> {
         self.effects.push(Effect::QueueDeclared(queue));
     }
 
-    /// Adds a queue, and returns it; `None` if its vhost does not exist. A queue that is restored
-    /// or adopted is given its [`Queue::configured`] in `configured`.
+    /// Adds a queue, and returns it; `None` if its vhost does not exist. For a queue that is
+    /// restored from a snapshot or adopted, `configured` overrides [`Queue::configured`], the id of
+    /// the command that last changed the queue's settings.
     pub(super) fn add_queue(
         &mut self,
         declare: DeclareQueue,
@@ -450,7 +460,8 @@ impl Edit<'_> {
                 .catalog
                 .policies_of_queue(&declare.vhost, kind, &declare.name);
             settings = policies.settings(kind, &declare.arguments, self.catalog.version());
-            // The queue's machine begins with its arguments alone, and must be sent anything more.
+            // The queue's state machine starts with the settings from its arguments alone. A
+            // non-zero `configured` marks that it must be sent the effective settings.
             if settings != Arguments::read(kind, &declare.arguments) {
                 configured = self.id;
             }
@@ -499,8 +510,9 @@ impl Edit<'_> {
         self.invalidate_routes();
     }
 
-    /// Deletes a queue as clients see it. If it may have dead letters, it stays as an ended queue
-    /// until its leader asks for its removal.
+    /// Deletes a queue as far as clients can see. If the queue may have dead-lettered messages to
+    /// forward, it stays as a hidden, ended queue until its leader asks for its removal. Otherwise
+    /// it is removed at once.
     pub(super) fn end_queue(&mut self, group: GroupId) {
         let Some(queue) = self.catalog.groups.get(&group).cloned() else {
             return;
@@ -531,7 +543,7 @@ impl Edit<'_> {
         self.release_name(&queue);
     }
 
-    /// Removes a queue at once, with any dead letters that it holds.
+    /// Removes a queue at once, even if it still has dead-lettered messages to forward.
     pub(super) fn remove_queue(&mut self, group: GroupId) {
         let Some(queue) = self.catalog.groups.get(&group).cloned() else {
             return;
@@ -645,7 +657,7 @@ impl Edit<'_> {
         self.invalidate_routes();
     }
 
-    /// Adds and removes filters of an inbox or a store.
+    /// Adds and removes topic patterns that the sessions of an inbox or a store subscribe to.
     pub(super) fn change_filters(&mut self, change: ChangeFilters) {
         if !self.catalog.groups.contains_key(&change.group) {
             return;

@@ -1,4 +1,6 @@
 //! What applying a log entry tells the rest of the node: replies, and what has changed.
+//!
+//! An *incarnation* is one lifetime of a node's process.
 
 use std::sync::Arc;
 
@@ -68,7 +70,8 @@ pub enum Effect {
     QueueDeleted(Arc<Queue>),
     /// The queue's replicas or its preferred leader changed.
     QueuePlaced(Arc<Queue>),
-    /// The queue's settings or its skipped entries changed, or it has become an ended queue.
+    /// The queue's settings or the log entries that it must skip changed, or the queue was deleted
+    /// and stays only to forward its dead-lettered messages.
     QueueConfigured(Arc<Queue>),
     /// The incarnation has started, or has returned after it was marked down.
     NodeUp(NodeIncarnation),

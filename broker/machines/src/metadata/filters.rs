@@ -1,4 +1,9 @@
-//! The filters of an inbox or a protocol's store: the binding keys that its sessions subscribe to.
+//! The filters of an inbox or a protocol's store: the topic patterns that its sessions subscribe
+//! to.
+//!
+//! An *inbox* is the transient queue through which one node's clean MQTT sessions get their
+//! messages. A *store* is the hidden queue in which a protocol keeps a vhost's state, such as
+//! persistent MQTT sessions.
 //!
 //! An inbox's few bindings may be wider than its subscriptions, and a store has no bindings.
 //! Routing goes by the filters, so every node knows whether anybody wants a message. Unlike a
@@ -13,8 +18,8 @@ use warren_model::exchange::patterns::{self, SEARCH_STEPS};
 use warren_model::name::{ExchangeName, RoutingKey};
 use warren_proto::GroupId;
 
-/// A search gives up after this many prefixes, and the queue gets the message. No routing key of up
-/// to eight words needs so many.
+/// A search for a matching filter gives up after visiting this many prefixes, and the queue then
+/// gets the message as if a filter had matched. No routing key of up to eight words needs so many.
 const PREFIXES_MAX: usize = 1 << 10;
 
 /// Adds filters to an inbox or a store, and removes others.
@@ -65,7 +70,8 @@ impl Filters {
         }
     }
 
-    /// The changes that restore these filters. There is at least one, which carries the number.
+    /// The changes that recreate these filters, for a snapshot. Even without any filter there is
+    /// one change, which carries the sequence number.
     pub(super) fn to_changes(&self, group: GroupId) -> impl Iterator<Item = ChangeFilters> {
         let change_count = self.keys.len() / ChangeFilters::KEYS_MAX + 1;
         let mut keys = self.keys.iter().cloned();
@@ -142,8 +148,9 @@ impl Search<'_> {
         self.has_match_with_word(prefix_len, "*", later_words)
     }
 
-    /// Whether a filter matches in which `word` follows the first `prefix_len` bytes of the prefix.
-    /// `later_words` are the routing key's words after the one that `word` matches.
+    /// Whether the routing key matches a filter that begins with the first `prefix_len` bytes of
+    /// the current prefix, followed by `word`. `later_words` are the routing key's words after the
+    /// one that `word` matches.
     fn has_match_with_word(
         &mut self,
         prefix_len: usize,

@@ -1,5 +1,6 @@
-//! Performs the changes that mark a node's incarnations as up or down, and removes what lives only
-//! as long as they do.
+//! Performs the changes that mark a node's incarnations as up or down. An *incarnation* is one
+//! lifetime of a node's process. Also removes the transient queues and non-durable exchanges that
+//! end with an incarnation.
 //!
 //! # When non-durable exchanges are deleted
 //!
@@ -88,7 +89,8 @@ pub(super) fn mark_up(edit: &mut Edit<'_>, announcement: Announcement) -> Result
     Ok(())
 }
 
-/// A node's record after its announcement. `old` is its record so far, if it has one.
+/// Builds the record that the catalog keeps for a node after the node has announced that it is up.
+/// `old` is the node's record so far, if it has one.
 fn announced_node(edit: &Edit<'_>, old: Option<&Node>, announcement: Announcement) -> Node {
     let mut node = Node {
         process: announcement.process,
@@ -100,7 +102,8 @@ fn announced_node(edit: &Edit<'_>, old: Option<&Node>, announcement: Announcemen
         awaits_share: false,
         draining: false,
         data_dir_id: announcement.data_dir_id,
-        // A founder starts no replica before the metadata know it.
+        // One of the cluster's initial nodes starts no replica before the metadata know the node,
+        // so it cannot have lost a log.
         first_group: 0,
         joined: 0,
         version: announcement.version,
@@ -128,8 +131,9 @@ fn announced_node(edit: &Edit<'_>, old: Option<&Node>, announcement: Announcemen
     node
 }
 
-/// The [`Node::since`] of the incarnation `process`, which is announcing itself. `old` is its
-/// node's record so far. The module's comment explains the rules.
+/// Computes the [`Node::since`] of the incarnation `process`, which is announcing itself: the id of
+/// the command since which the cluster is known to have been up without a full restart. `old` is
+/// the node's record so far. The module's comment explains the rules.
 fn cluster_up_since(edit: &Edit<'_>, old: Option<&Node>, process: NodeIncarnation) -> u64 {
     match old {
         Some(old) if old.live && old.process == process => old.since,

@@ -1,8 +1,9 @@
 //! The keys and values of the catalog's placement indexes: each node's load, and the layouts by
 //! which replicated queues are grouped.
 //!
-//! A cluster has few layouts, however many queues it has. So questions about redundancy cost next
-//! to nothing.
+//! A *layout* is a queue's placement together with the settings that decide its placement. A
+//! cluster has few distinct layouts, however many queues it has. So checking the redundancy of all
+//! queues costs next to nothing.
 
 use warren_proto::NodeId;
 

@@ -1,8 +1,12 @@
-//! A node's read lease on the metadata. While a node holds it, no other node answers a change
-//! without telling this one.
+//! A node's read lease on the metadata. While a node holds its lease, no other node confirms a
+//! metadata change to a client without first telling this node of it.
 //!
-//! A node without the lease may lack a binding that a client was told of, so it must not confirm
-//! what it routes.
+//! A node without the lease may lack a binding whose creation was already confirmed to a client. So
+//! it must not send publisher confirms for the messages that it routes.
+//!
+//! A *barrier* is a node's wait until the other nodes have a change. The *routing version* grows
+//! with each change that may affect routes. It is *in force* once every node that holds a lease is
+//! known to route by that version or a later one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,8 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const NOT_LOST: u64 = u64::MAX;
 
 /// The time for which this node may route by its copy of the metadata. Only the node's metadata
-/// replica changes the lease. The default lease is held for ever, and has all routing versions in
-/// force.
+/// replica changes the lease. The default lease never ends, and treats every routing version as
+/// known to all nodes.
 pub struct ReadLease {
     now_ms: fn() -> u64,
     /// When the lease ends, on the clock `now_ms`.
@@ -34,7 +38,7 @@ impl Default for ReadLease {
 
 impl ReadLease {
     /// The longest time for which a lease is granted. It must be the same on all nodes, because a
-    /// node forgets its grants when it restarts.
+    /// node that restarts no longer knows which leases it has granted.
     pub const LENGTH_MS_MAX: u64 = 2_000;
 
     /// A lease that is not held yet.
@@ -55,8 +59,8 @@ impl ReadLease {
     }
 
     /// For how long the node has been trying to get the lease back; 0 if it has not noticed a loss.
-    /// This counts from when it noticed, so a time in which the process was frozen before that is
-    /// left out.
+    /// The time counts from when the node noticed the loss, so it leaves out any time for which the
+    /// process was frozen before that.
     pub fn lost_for_ms(&self) -> u64 {
         self.now_ms()
             .saturating_sub(self.lost_ms.load(Ordering::Acquire))
@@ -68,7 +72,8 @@ impl ReadLease {
         routing_version <= self.routing_version.load(Ordering::Acquire)
     }
 
-    /// Records that a barrier for this routing version has ended.
+    /// Records that every node that holds a lease is now known to route by this routing version, or
+    /// by a later one. Called when the barrier that waited for those nodes has ended.
     pub fn put_in_force(&self, routing_version: u64) {
         self.routing_version
             .fetch_max(routing_version, Ordering::Release);

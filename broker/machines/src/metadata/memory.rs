@@ -11,8 +11,8 @@ use warren_model::types::Table;
 use super::catalog::{Catalog, VhostContents};
 use super::objects::{Exchange, Queue, predeclared};
 
-/// The memory of one queue, with its dormant replica and its statistics. One that is awake takes
-/// about 14 KiB more, but only while clients use it.
+/// The memory of one idle queue, with its statistics and a replica that has no running actor. A
+/// replica with an actor takes about 14 KiB more, but only while clients use the queue.
 const QUEUE_BYTES: usize = 2 << 10;
 /// The memory of one exchange, including its actor.
 const EXCHANGE_BYTES: usize = 3 << 10;

@@ -1,5 +1,9 @@
-//! The record of a vhost that moves in from another broker, its *source*. Any node can go on from
-//! the record.
+//! The stored state of a vhost's migration into this cluster from another broker, its *source*. Any
+//! node can resume the migration from this record.
+//!
+//! At first this cluster *relays* the clients' connections to the source. The *switch* then locks
+//! the clients out of the source, copies the messages while the clients wait (the *pause*), and
+//! commits. From then on this cluster serves the vhost.
 //!
 //! ```text
 //!  start           switch                           commit
@@ -43,8 +47,8 @@ pub struct Migration {
     /// Whether the source's global parameters, and its users without permissions in any vhost, are
     /// copied too.
     pub is_whole: bool,
-    /// The number of attempts to switch that have taken messages from the source. The source may
-    /// count each attempt as a delivery of those messages.
+    /// The number of attempts to switch over to this cluster that have consumed messages from the
+    /// source. The source may count each attempt as a delivery of those messages.
     pub attempts: u64,
     /// The latest attempt to switch the clients over to this cluster.
     pub switch: Switch,
@@ -53,7 +57,8 @@ pub struct Migration {
 /// A stage of a migration. The module's diagram shows their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
-    /// Clients are relayed, and the definitions are being copied.
+    /// Clients are relayed to the source, while the vhost's definitions are being copied from
+    /// there.
     #[default]
     Copying,
     /// The definitions have been copied, and clients are relayed to the source until the switch.
@@ -61,8 +66,8 @@ pub enum Stage {
     /// Clients wait. They lose their permissions and connections at the source, and the definitions
     /// are copied again.
     Locking,
-    /// The permissions are put back, and the copies of messages deleted. A client waits until the
-    /// source admits it.
+    /// The switch is being undone: the permissions are put back at the source, and the copies of
+    /// messages here are deleted. A client waits until the source admits it again.
     Unlocking {
         /// Whether the migration ends after the unlocking, instead of relaying again.
         is_aborted: bool,
@@ -109,9 +114,9 @@ pub struct Source {
 pub struct Switch {
     /// When the attempt began, in milliseconds since 1970.
     pub began_ms: u64,
-    /// The longest time for which clients may have to wait.
+    /// The longest time for which clients may have to wait during the switch.
     pub pause_ms_max: u64,
-    /// How long clients have waited, once the vhost is open.
+    /// How long clients had to wait during the switch; `None` until this cluster serves the vhost.
     pub pause_ms: Option<u64>,
     /// Why the attempt was undone or cut short; empty if it was not.
     pub failure: String,
@@ -121,10 +126,10 @@ pub struct Switch {
     pub clients: BTreeSet<String>,
     /// The queues that have messages, or whose mode is not [`TransferMode::Copied`], by name.
     pub queues: BTreeMap<String, QueueTransfer>,
-    /// The source's delayed exchanges whose messages are collected. No other delayed exchange may
-    /// hold messages.
+    /// The names of the source's delayed exchanges whose messages a shovel collects after the
+    /// switch. No other delayed exchange may hold messages.
     pub delayed: BTreeSet<String>,
-    /// The random id of the driver that copies the messages; 0 before that.
+    /// The random id of the migration task that copies the messages; 0 until the copying begins.
     pub driver: u64,
     /// Whether the original messages were acknowledged at the source, as far as that was possible.
     pub is_released: bool,
@@ -135,7 +140,7 @@ pub struct Switch {
 pub struct QueueTransfer {
     /// How the messages get to this cluster.
     pub way: TransferMode,
-    /// The number of messages at the source when it was locked.
+    /// The number of messages in the source's queue once the clients were locked out of the source.
     pub found: u64,
     /// The messages that this cluster's queue had accepted when the switch was committed.
     pub moved: Copied,
@@ -146,7 +151,7 @@ pub struct QueueTransfer {
 /// How a queue's messages get from the source to this cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferMode {
-    /// The messages are copied during the pause.
+    /// The messages are copied while the clients wait for the switch.
     #[default]
     Copied,
     /// The messages are copied during the pause, but the source may put more into the queue later.

@@ -8,6 +8,9 @@
 //!
 //! Each change of the target replicas has a placement epoch, so that the completion of an earlier
 //! move is not mistaken for that of a later one.
+//!
+//! A node *awaits its share* while the reconciler has yet to rebalance replicas and leaders onto
+//! it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +26,7 @@ use super::refusal::Refusal;
 /// The hard limit for a group's size. It is more than any queue needs.
 pub(super) const REPLICAS_MAX: usize = 32;
 
-/// Where a queue is to be.
+/// The placement that a queue is to have after a move.
 pub(super) struct MoveTarget {
     pub(super) replicas: Vec<NodeId>,
     /// The preferred leader; 0: any.
@@ -61,7 +64,8 @@ pub(super) fn start_move(
     } else {
         queue.placement_epoch()
     };
-    // In the first placement, the founders are the replicas, and are not listed separately.
+    // Until the placement first changes, the group's initial members (`founders`) are the same as
+    // `replicas`, and are not listed separately.
     let founders = if placement_epoch == 0 {
         Vec::new()
     } else {
@@ -97,8 +101,9 @@ fn union(old: &[NodeId], new: &[NodeId]) -> Vec<NodeId> {
     nodes
 }
 
-/// Starts a move that the reconciler has planned on the placement `expected`. Does nothing if the
-/// plan is out of date: the queue has another placement, or a target node was forgotten.
+/// Starts a move that the reconciler planned when the queue's placement was `expected`. Does
+/// nothing if the plan is out of date: the queue has another placement by now, or a target node was
+/// removed from the cluster.
 pub(super) fn start_planned_move(
     edit: &mut Edit<'_>,
     group: GroupId,
@@ -120,9 +125,10 @@ pub(super) fn start_planned_move(
     start_move(edit, group, target)
 }
 
-/// Marks a node as awaiting its share if a move from the replicas `old` to `new` takes a replica
-/// from it, and gives one to a node that has at least as many. The reconciler makes such moves away
-/// from a node that is down for long, and evens the load out again when that node is back.
+/// Marks the nodes that a move from the replicas `old` to `new` leaves underloaded, so that the
+/// reconciler later rebalances onto them. A node is marked if it loses its replica to a node that
+/// already has at least as many replicas. The reconciler makes such moves away from a node that has
+/// been down for long.
 fn note_lost_shares(catalog: &mut Catalog, old: &[NodeId], new: &[NodeId]) {
     let receivers = new.iter().filter(|node| !old.contains(node));
     let Some(highest_load) = receivers.map(|node| catalog.load(*node).replicas).max() else {
@@ -159,7 +165,7 @@ pub(super) fn complete_move(edit: &mut Edit<'_>, group: GroupId, placement_epoch
     edit.set_placement(group, placement);
 }
 
-/// Records that a node has got its share of the replicas and leaders.
+/// Records that the reconciler has given a node its fair share of the replicas and leaders.
 pub(super) fn complete_share(edit: &mut Edit<'_>, node: NodeId) {
     if let Some(member) = edit.catalog.nodes.get_mut(&node) {
         Arc::make_mut(member).awaits_share = false;

@@ -7,8 +7,9 @@
 //!       └────────────── JoinNode with another data directory ──────────────────────────┘
 //! ```
 //!
-//! Nodes of the same name are told apart by the id of their data directory, which is the first
-//! incarnation that used it. Forgetting a node bans that directory permanently, even after another
+//! To *forget* a node is to remove it from the cluster for good. Nodes of the same name are told
+//! apart by the id of their data directory, which is the number of the first incarnation (process
+//! lifetime) that used it. Forgetting a node bans that directory permanently, even after another
 //! node has joined under the same name.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -107,8 +108,8 @@ fn check_join(
     Ok(())
 }
 
-/// Switches the cluster to a newer format version, and does nothing for any other. Refuses the
-/// switch unless every node runs and supports that version.
+/// Switches the cluster to the format `version`, unless it already uses that version or a newer
+/// one. Refuses the switch unless every node runs and supports that version.
 pub(super) fn raise_version(edit: &mut Edit<'_>, version: u16) -> Result<(), Refusal> {
     if version <= edit.catalog.version() {
         return Ok(());
@@ -138,8 +139,9 @@ pub(super) fn omit_forgotten(catalog: &Catalog, change: &mut Change) {
     }
 }
 
-/// The replicas and the preferred leader that a change proposes for a queue. The reconciler's moves
-/// are left out: one that names a forgotten node is dropped, and planned again.
+/// The replicas and the preferred leader that a change proposes for a queue, for editing. Returns
+/// `None` for the reconciler's moves, which are not edited: a move that names a removed node is
+/// dropped, and planned again.
 fn proposed_replicas(change: &mut Change) -> Option<(&mut Vec<NodeId>, &mut NodeId)> {
     let placement = match change {
         Change::PlaceQueue {
@@ -223,8 +225,8 @@ pub(super) fn forget(edit: &mut Edit<'_>, node: NodeId, until: u64) {
     edit.effects.push(Effect::NodesChanged);
 }
 
-/// Removes a forgotten node from the nodes that queues exclude. A node that joins under its name is
-/// another one, which nobody has excluded.
+/// Takes a node that was removed from the cluster off every queue's list of excluded nodes. A node
+/// that later joins under the same name is a different node, which no operator has excluded.
 fn lift_exclusions(edit: &mut Edit<'_>, node: NodeId) {
     let queues: Vec<_> = edit
         .catalog
@@ -279,8 +281,9 @@ pub(super) fn force_recovery(
     Ok(())
 }
 
-/// Leaves a queue with its replicas on the survivors of a forced recovery. If those are a quorum,
-/// that is an ordinary move. Otherwise the queue is recovered by force too, or lost.
+/// Reduces a queue's replicas to those on the survivors of the cluster's forced recovery. If they
+/// are certain to be a quorum, this starts an ordinary move. Otherwise the queue gets a forced
+/// recovery of its own, or is marked as lost if no replica has survived.
 fn restrict_to_survivors(
     edit: &mut Edit<'_>,
     queue: &Queue,
@@ -308,7 +311,7 @@ fn restrict_to_survivors(
 }
 
 /// Marks a queue as lost: no node starts a replica of it, even if a node rejoins under its old
-/// name. An ended queue is removed instead.
+/// name. A deleted queue that only stayed to forward its dead-lettered messages is removed instead.
 fn mark_lost(edit: &mut Edit<'_>, queue: &Queue) {
     if queue.is_ended() {
         edit.remove_queue(queue.group);

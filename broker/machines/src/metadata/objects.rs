@@ -2,6 +2,16 @@
 //!
 //! The types that derive `Serialize` are stored as they are, so the names of their fields and
 //! variants are part of the format: see `codec.rs`.
+//!
+//! A *command id* is derived from a command's position in the metadata's log, so later commands
+//! have greater ids. Placement epochs and recovery epochs are such ids. An *incarnation* is one
+//! lifetime of a node's process. A *move* changes the set of nodes that have a queue's replicas. A
+//! *forced recovery* lets a Raft group that has lost its quorum go on with its surviving replicas.
+//!
+//! Clients cannot see *hidden* queues, whose kinds `Purpose` lists. Among them are *stores*, in
+//! which a protocol keeps a vhost's state, and *ended* queues, which were deleted but may still
+//! have dead-lettered messages to forward. An *inbox* is the transient queue through which one
+//! node's clean MQTT sessions get their messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,7 +34,8 @@ use super::refusal::Refusal;
 use super::resource::Resource;
 use crate::auth::PasswordHash;
 
-/// The session number of an inbox's owner. Real sessions are numbered from 1.
+/// The number of the pseudo-session that owns a node's inboxes as its exclusive queues. Real
+/// sessions are numbered from 1.
 pub(super) const INBOX_SESSION: u64 = 0;
 
 /// The one predeclared exchange to which clients cannot publish.
@@ -48,11 +59,12 @@ pub fn predeclared(name: &str) -> Option<exchange::Kind> {
     Some(*kind)
 }
 
-/// The size limit for a recent-history exchange's messages. Every newly bound destination gets a
-/// copy of them.
+/// The limit on the total size of the messages that a recent-history exchange keeps. Every newly
+/// bound destination gets a copy of those messages.
 const HISTORY_BYTES_MAX: u64 = 64 << 20;
 
-/// One incarnation of one node. A node's incarnation numbers increase and are never reused.
+/// Identifies one lifetime (incarnation) of a node's process. A node's incarnation numbers increase
+/// and are never reused.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -95,7 +107,8 @@ pub enum Placement {
         /// The id of the command that last changed the target replicas; 0: unchanged since the
         /// declaration.
         placement_epoch: u64,
-        /// The group's initial replicas, if `placement_epoch` is not 0.
+        /// The nodes on which the Raft group began, at the declaration or at the latest forced
+        /// recovery. Unused while `placement_epoch` is 0, when `replicas` are those nodes.
         founders: Vec<NodeId>,
         /// The epoch of the latest forced recovery, whose survivors became the `founders`; 0: there
         /// was none.
@@ -131,15 +144,17 @@ impl Placement {
     }
 }
 
-/// What operators have asked for one queue's placement. The [reconciler](super::reconciler) keeps
-/// to it.
+/// What operators have asked for one queue's placement. The [reconciler](super::reconciler)
+/// respects these constraints when it moves replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Wish {
-    /// The number of replicas; `None`: that of the queue's declaration, or of the configuration.
+    /// The number of replicas that the queue should have; `None`: the number in the queue's
+    /// declaration, or else the configured default.
     pub size: Option<u32>,
     /// The nodes that must not get a replica.
     pub excluded: Vec<NodeId>,
-    /// Whether the replicas and the leader stay where they are when a new node gets its share.
+    /// Whether the queue's replicas and leader stay where they are when the cluster is rebalanced
+    /// onto a new node.
     pub is_pinned: bool,
 }
 
@@ -157,15 +172,16 @@ pub enum Purpose {
     /// Holds what a protocol keeps for its vhost, such as MQTT sessions. The queue's name selects
     /// its state machine.
     Store,
-    /// Was deleted, and holds its dead letters until their targets have them. Another queue may
-    /// have its name.
+    /// The queue was deleted, and only stays until its dead-lettered messages have reached their
+    /// target queues. Another queue may have its name by now.
     Ended,
 }
 
 /// A queue as declared. Its messages and consumers are kept by the queue's state machine.
 #[derive(Clone, Debug)]
 pub struct Queue {
-    /// Identifies the queue, even a transient one. Never reused: a redeclared queue gets a new id.
+    /// The queue's unique id, which is also the id of its Raft group if it is replicated. Never
+    /// reused: a redeclared queue gets a new id.
     pub group: GroupId,
     /// The vhost that contains the queue.
     pub vhost: VhostName,
@@ -187,8 +203,8 @@ pub struct Queue {
     pub arguments: PackedTable,
     /// The user policy and the operator policy that apply to the queue.
     pub policies: EffectivePolicies,
-    /// The effective settings, merged from `arguments` and `policies`. The queue may not have
-    /// applied them yet.
+    /// The effective settings, merged from `arguments` and `policies`. The queue's own state
+    /// machine may not have applied them yet.
     pub settings: Arguments,
     /// The id of the command that last changed `settings`; 0: they follow from `arguments` alone.
     pub configured: u64,
@@ -204,7 +220,8 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// The hidden queue of an exchange.
+    /// Builds the hidden queue in which a delayed exchange or a recent-history exchange keeps its
+    /// messages.
     ///
     /// A delayed exchange's queue dead-letters due messages, at least once, through the exchange's
     /// own bindings. A recent-history exchange's queue has a length limit and drops its oldest
@@ -235,7 +252,8 @@ impl Queue {
         }
     }
 
-    /// The hidden queue that is a protocol's store. `policies` are the vhost's encoded policies.
+    /// Builds the hidden queue in which a protocol keeps a vhost's state, such as MQTT sessions.
+    /// `policies` are the vhost's policies as JSON.
     pub(super) fn for_store(
         group: GroupId,
         vhost: VhostName,
@@ -300,13 +318,14 @@ impl Queue {
             .is_some_and(|owner| owner.id == INBOX_SESSION)
     }
 
-    /// Whether the queue was deleted, and only hands its dead letters on.
+    /// Whether the queue was deleted, and only stays to forward its dead-lettered messages.
     #[inline]
     pub fn is_ended(&self) -> bool {
         self.purpose == Purpose::Ended
     }
 
-    /// Whether this is the hidden queue of an exchange, a protocol's store, or an ended queue.
+    /// Whether clients cannot see the queue: it keeps an exchange's messages or a protocol's state,
+    /// or it was deleted and only forwards its dead-lettered messages.
     #[inline]
     pub fn is_hidden(&self) -> bool {
         self.purpose != Purpose::Clients
@@ -319,7 +338,9 @@ impl Queue {
         !self.is_hidden() && !self.is_inbox()
     }
 
-    /// Whether the queue counts as local for a client that is connected to `node`.
+    /// Whether the queue counts as local for a client that is connected to `node`: that node hosts
+    /// the transient queue, is the preferred leader, or has a replica of a queue without a
+    /// preferred leader.
     pub fn is_local(&self, node: NodeId) -> bool {
         match &self.placement {
             Placement::Transient { home } => home.node == node,
@@ -369,7 +390,8 @@ impl Queue {
         }
     }
 
-    /// The node that should become the first leader of a new group.
+    /// The node that should become the first leader of the queue's new Raft group: the preferred
+    /// leader, or else the first replica.
     pub fn first_leader(&self) -> Option<NodeId> {
         match self.preferred_leader() {
             0 => self.replicas().first().copied(),
@@ -377,14 +399,15 @@ impl Queue {
         }
     }
 
-    /// Whether `count` of the queue's replicas are sure to be a quorum. The replicas are known to
-    /// be the voters only in the first placement: added replicas are listed at once, while they may
-    /// still be learners.
+    /// Whether any `count` of the queue's replicas are certain to be a quorum of its Raft group.
+    /// This is false once the placement has ever changed, because added replicas are listed at
+    /// once, while they may still be learners.
     pub fn is_sure_quorum(&self, count: usize) -> bool {
         self.placement_epoch() == 0 && 2 * count > self.replicas().len()
     }
 
-    /// The placement epoch of the move in progress, if any.
+    /// The epoch that identifies the move of the queue's replicas that is in progress; `None` if
+    /// the queue is not moving.
     pub fn move_epoch(&self) -> Option<u64> {
         match &self.placement {
             Placement::Replicated {
@@ -396,7 +419,8 @@ impl Queue {
         }
     }
 
-    /// The group's initial replicas; empty for a transient queue.
+    /// The nodes on which the queue's Raft group began, at the declaration or at the latest forced
+    /// recovery. Empty for a transient or lost queue.
     pub fn founders(&self) -> &[NodeId] {
         match &self.placement {
             Placement::Replicated {
@@ -417,9 +441,9 @@ impl Queue {
         }
     }
 
-    /// The id under which other queues deduplicate the messages that this queue sends them. It
-    /// changes with a forced recovery, because the queue may have lost part of its log and then
-    /// reuses the numbers of messages and dead letters.
+    /// The sender id under which other queues deduplicate the messages that this queue forwards to
+    /// them. The id changes with a forced recovery, because this queue may have lost part of its
+    /// log, and then reuses the sequence numbers of its messages and dead letters.
     pub fn source_number(&self, recovery_epoch: u64) -> u64 {
         let flag_bits = Origin::FORWARDED | Origin::STORE | Origin::RETRIED;
         let number = (self.group ^ recovery_epoch.rotate_left(32)) & !flag_bits;
@@ -554,7 +578,8 @@ impl Exchange {
         read(&self.routes.load())
     }
 
-    /// Replaces the routes. Only the owner of the exchange's bindings on this node may call it.
+    /// Replaces the routes by which this node routes messages through the exchange. Only the
+    /// exchange's actor on this node may call this.
     pub fn publish_routes(&self, matcher: Arc<Matcher>) {
         self.routes.store(matcher);
     }
@@ -643,7 +668,8 @@ pub struct Binding {
     pub routing_key: RoutingKey,
     /// The binding's arguments, such as the headers that a headers exchange matches.
     pub arguments: PackedTable,
-    /// For a consistent hash exchange: later bindings have greater numbers. Otherwise 0.
+    /// The binding's position in the order of creation, if its source is a consistent hash
+    /// exchange: later bindings have greater numbers. 0 for other sources.
     pub number: u64,
     /// The binding's estimated memory use in bytes: see `memory.rs`.
     pub(super) memory: usize,
@@ -708,7 +734,8 @@ pub struct User {
     pub revoked_tokens: RevokedTokens,
 }
 
-/// The highest ids of revoked console tokens. Once the set is full, all lower ids count as revoked.
+/// The ids of revoked web console tokens. Only the 256 highest ids are stored; once the set is
+/// full, all lower ids count as revoked too.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevokedTokens(pub(super) BTreeSet<u64>);
 
@@ -768,9 +795,9 @@ pub struct Node {
     pub process: NodeIncarnation,
     /// Whether the node's latest incarnation is considered alive.
     pub live: bool,
-    /// The id of the command from which on this incarnation knows that the cluster has been up
-    /// without a break. A transient exchange is deleted once its id is below the `since` of every
-    /// live node.
+    /// The id of the command since which this incarnation knows that the cluster has been up
+    /// without a full restart. A non-durable exchange is deleted once its id is below the `since`
+    /// of every live node.
     pub since: u64,
     /// The node's name, which is unique in the cluster.
     pub name: String,
@@ -779,22 +806,25 @@ pub struct Node {
     /// The node's failure domain: the nodes of one zone may fail together. Empty: the node has
     /// named no zone, and is assumed to fail alone.
     pub zone: String,
-    /// Whether the node has yet to get its share of the replicas and leaders: it has joined an
-    /// existing cluster, or its replicas were replaced.
+    /// Whether the reconciler has yet to give the node its fair share of the replicas and leaders.
+    /// That is so after the node has joined an existing cluster, or after its replicas were
+    /// replaced while it was down.
     pub awaits_share: bool,
     /// Whether leaders and clients should move to other nodes.
     pub draining: bool,
-    /// The id of the node's data directory, which is the first incarnation that used it; 0:
-    /// unknown.
+    /// The id of the node's data directory, which is the number of the first incarnation that used
+    /// the directory; 0: unknown.
     pub data_dir_id: u64,
-    /// Groups with ids below this one predate the node's data directory. If the node has no data
-    /// for such a group, it may have lost that group's log. 0 for a founder's first directory.
+    /// Raft groups with ids below this one are older than the node's data directory. If the node
+    /// has no data for such a group, it may have lost that group's log. 0 for the first directory
+    /// of one of the cluster's initial nodes.
     pub first_group: GroupId,
-    /// The id of the command that added the node; 0 for a founder of the cluster.
+    /// The id of the command that added the node; 0 for one of the cluster's initial nodes.
     pub joined: u64,
     /// The highest format version that the node supports.
     pub version: u16,
-    /// This incarnation's sessions with numbers below this one have ended.
+    /// All sessions of this incarnation with numbers below this one have ended, because the node
+    /// was marked down while they were open.
     pub sessions_from: u64,
     /// The host and port at which clients reach this incarnation, by the name of the listener. Only
     /// listeners whose protocol tells clients where to connect have an entry.
@@ -821,7 +851,8 @@ pub struct Forgotten {
     pub at: u64,
 }
 
-/// What the event `connection.closed` says about a connection whose own node cannot report it.
+/// The details of a client connection that another node needs to publish the event
+/// `connection.closed` if the connection's own node dies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrackedConnection {
     /// The connection's name in listings and events.

@@ -6,8 +6,8 @@ use warren_proto::GroupId;
 
 use crate::auth::Owner;
 
-/// A runtime parameter, opaque to the machine. It is a global parameter if vhost and component are
-/// empty.
+/// A runtime parameter, whose value the state machine does not interpret. It is a global parameter
+/// if vhost and component are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parameter {
     /// The vhost to which the parameter belongs; empty for a global parameter.
@@ -18,8 +18,8 @@ pub struct Parameter {
     pub name: String,
     /// The parameter's value, as JSON text.
     pub value: String,
-    /// For a shovel or an upstream: the user whose permissions limit its ends in this cluster;
-    /// `None`: no limits.
+    /// For a shovel or a federation upstream: the user whose permissions limit what it may do with
+    /// this cluster's queues and exchanges; `None`: no limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<Owner>,
     /// Whether the shovel or upstream was restored from a backup. It then does not run until it is
@@ -52,14 +52,16 @@ impl Parameter {
         self.vhost.is_empty() && self.component.is_empty()
     }
 
-    /// Whether this is a shovel whose checkpoint has [`Landmarks`].
+    /// Whether this is a shovel whose checkpoint has [`Landmarks`], the messages by which the
+    /// shovel recognizes a remote stream.
     pub(super) fn has_landmarks(&self) -> bool {
         self.checkpoint
             .is_some_and(|checkpoint| !checkpoint.landmarks.is_empty())
     }
 
-    /// The checkpoint from which the shovel resumes when its definition is `value`. If that differs
-    /// from this parameter's value, the shovel was edited, and counts its messages anew.
+    /// The checkpoint from which the shovel resumes if its definition becomes `value`. If `value`
+    /// differs from this parameter's value, the shovel was edited, so the count of the messages
+    /// that remain to be moved is dropped.
     pub(super) fn checkpoint_for(&self, value: &str) -> Option<Checkpoint> {
         let mut checkpoint = self.checkpoint?;
         if self.value != value {
@@ -78,12 +80,14 @@ pub struct Checkpoint {
     pub offset: Option<u64>,
     /// The stream to which `offset` refers, if the source is a stream.
     pub stream: Option<StreamStart>,
-    /// Empty unless the source is another broker's stream.
+    /// The messages by which the shovel recognizes its source stream. Empty unless that stream is
+    /// on another broker.
     #[serde(default, skip_serializing_if = "Landmarks::is_empty")]
     pub landmarks: Landmarks,
 }
 
-/// The messages by which a shovel tells its remote stream from a new one with the same name.
+/// The messages by which a shovel tells the remote stream that it has been reading from a stream
+/// that was recreated under the same name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Landmarks {
     /// The oldest message that the stream had when the shovel last connected.

@@ -1,5 +1,8 @@
 //! What a user may do in a vhost: three regular expressions over the names of queues and exchanges,
 //! and for topic exchanges two more over routing keys.
+//!
+//! A *device* is a client that has a client id, as MQTT clients do. Topic permissions can refer to
+//! that id.
 
 use std::collections::BTreeMap;
 
@@ -191,7 +194,8 @@ struct Variables {
 }
 
 impl Variables {
-    /// The replacements for a user's client. Without a `device`, `{client_id}` stays as it is.
+    /// The replacements for a client of `user` in `vhost`. `device` has the client id, if the
+    /// client has one; without it, `{client_id}` stays as it is.
     fn new(user: &str, vhost: &str, device: Option<&Device>) -> Self {
         let escapes = device.is_some_and(|device| device.escapes);
         let client_id = match device {
@@ -254,8 +258,9 @@ impl TopicPermissions {
         matches!(permission.write.text.trim_start_matches('^'), ".*" | ".*$")
     }
 
-    /// These permissions with their variables expanded for one of the user's devices. Returns
-    /// `None` if the device makes no difference, so that the caller can share `self`.
+    /// These permissions with their variables expanded for one of the user's clients that has a
+    /// client id (`device`). Returns `None` if the result would be the same as `self`, so that the
+    /// caller can share `self`.
     pub fn of_client(&self, user: &str, vhost: &str, device: &Device) -> Option<Self> {
         let is_escaped = |name| key_word(name, device.escapes) != key_word(name, false);
         let depends_on_device = self.has_variable(CLIENT_ID)

@@ -1,4 +1,9 @@
-//! Which nodes get a queue's replicas: when it is declared, and when it needs another one.
+//! Chooses the nodes for a queue's replicas: when the queue is declared, and when it needs another
+//! replica.
+//!
+//! A *zone* is a failure domain: its nodes may fail together. A node's *load* is its number of
+//! replicas and of preferred leaderships. A *lagging* node is slow to apply metadata changes, or
+//! has a hung or very slow disk.
 
 use std::collections::BTreeSet;
 
@@ -10,9 +15,10 @@ use super::change::DeclareQueue;
 use super::cluster_id::recovery_epoch_of;
 use super::objects::{Placement, Queue};
 
-/// Chooses a new queue's replicas, preferred leader first. The local node comes first. Then nodes
-/// are preferred whose zone has room, then live ones, then those whose zone has the fewest of the
-/// replicas, then the least loaded, then lower ids.
+/// Chooses a new queue's replicas, preferred leader first. The local node comes first. The other
+/// nodes are ranked by these criteria, in this order: their zone is below its limit of replicas,
+/// they are live, their zone has the fewest of the queue's replicas, they have the least load, and
+/// they have the lowest id.
 ///
 /// Returns at least one node and at most `group_size`. A queue that is declared while a node is
 /// down, or before one of the `members` has first started, still gets its full set of replicas. The
@@ -41,8 +47,8 @@ pub fn place(
         return replicas;
     }
 
-    // The queue must work at once, so ignore the limit for a zone. The reconciler spreads the queue
-    // when the other zones are back.
+    // Too few of the chosen nodes are up for a quorum. The queue must work at once, so choose again
+    // without the limit per zone. The reconciler spreads the queue when the other zones are back.
     choose_replicas(catalog, &candidates, local, live, group_size, usize::MAX)
 }
 
@@ -97,8 +103,9 @@ impl Catalog {
         if self.node(node).is_some() {
             return true;
         }
-        // A forced recovery also abandons the founders that had not registered in the survivors'
-        // metadata, although it cannot forget them.
+        // A forced recovery also abandons those of the cluster's initial nodes that had not
+        // registered in the survivors' metadata. It cannot list them as forgotten, because it does
+        // not know them.
         let was_recovered = recovery_epoch_of(self.cluster_id()) > 0;
         !self.is_gone(node) && !was_recovered
     }
@@ -109,7 +116,8 @@ impl Catalog {
         if zone.is_empty() { None } else { Some(zone) }
     }
 
-    /// How many of `nodes` fail if the zone of `node` does. A node without a zone fails alone.
+    /// The number of `nodes` that are in the same zone as `node`, and so may fail with it. A node
+    /// without a zone counts as a zone of its own.
     pub fn count_in_zone_of(&self, node: NodeId, nodes: &[NodeId]) -> usize {
         let nodes = nodes.iter().copied();
         match self.zone(node) {
@@ -120,8 +128,9 @@ impl Catalog {
         }
     }
 
-    /// How many of `size` replicas one zone may have: so few that the others are a majority, or, if
-    /// `nodes` have too few zones for that, as few as they allow.
+    /// The most replicas, out of `size`, that one zone may have. Normally that is so few that the
+    /// replicas in the other zones are a majority. If `nodes` span too few zones for that, it is
+    /// the size of the fullest zone in the most even spread.
     fn zone_max_among(&self, nodes: &[NodeId], size: usize) -> usize {
         // Number the nodes within each zone from 1. The most even spread takes the nodes with the
         // lowest numbers, and the highest number that it takes is the size of its fullest zone.
@@ -135,9 +144,9 @@ impl Catalog {
         fullest_zone.max(tolerated_failures(size))
     }
 
-    /// How many of an existing queue's `size` replicas one zone may have, if the queue must avoid
-    /// the `excluded` nodes. Nodes that are down count, so that the failure of a zone gives no
-    /// other one a majority.
+    /// The most replicas, out of an existing queue's `size`, that one zone may have, if the queue
+    /// must avoid the `excluded` nodes. The limit also counts on nodes that are down, so that the
+    /// outage of one zone does not let another zone collect a majority of the replicas.
     pub(super) fn zone_replicas_max(&self, excluded: &[NodeId], size: usize) -> usize {
         let nodes: Vec<NodeId> = self
             .started_nodes()
@@ -146,8 +155,9 @@ impl Catalog {
         self.zone_max_among(&nodes, size)
     }
 
-    /// The best of the `usable` nodes for one more replica beside `replicas`, in a group that is to
-    /// have `size`. That is the least loaded node in the emptiest zone that has room.
+    /// Picks one of the `usable` nodes for one more replica of a queue that has `replicas` and
+    /// should have `size` of them. It picks the least loaded node in the zone with the fewest of
+    /// the replicas. `None` if no node is left in a zone that is below its limit.
     pub(super) fn spare_node(
         &self,
         excluded: &[NodeId],
@@ -213,9 +223,9 @@ pub fn place_replicas(
     new_placement(catalog, local, members, lagging, group_size, leader_locator)
 }
 
-/// Places the queues of an import. They are all planned before the first one exists, so this keeps
-/// count of the load that they will add. No client is local to an imported queue, so leaders are
-/// balanced unless a queue asks for `client-local`.
+/// Places the queues of a definitions import. They are all planned before the first one exists, so
+/// the placer itself counts the load that they will add. An imported queue has no declaring client,
+/// so leaders are balanced over the nodes unless a queue asks for `client-local`.
 pub struct BulkPlacer {
     /// The metadata, with the load of the queues placed so far.
     catalog: Catalog,
@@ -223,8 +233,8 @@ pub struct BulkPlacer {
 }
 
 impl BulkPlacer {
-    /// Begins with the load in `catalog`. Nodes that are `lagging` are avoided like those that are
-    /// down.
+    /// Creates a placer that starts from the nodes' load in `catalog`. Nodes that are `lagging` are
+    /// avoided like those that are down.
     pub fn new(catalog: Catalog, lagging: &[NodeId]) -> Self {
         Self {
             catalog,
@@ -284,9 +294,9 @@ impl BulkPlacer {
             .map(|(id, _)| id);
         let mut candidates: Vec<NodeId> = serving_nodes.collect();
 
-        // A new cluster imports its definitions before all founders have registered. Those founders
-        // still get their share of leaders, but only of queues that can elect another leader in the
-        // meantime.
+        // A new cluster imports its definitions before all its initial nodes have registered. Those
+        // nodes still get their share of leaders, but only of queues that can elect another leader
+        // in the meantime.
         if tolerated_failures(group_size) > 0 {
             let is_starting =
                 |node: &NodeId| catalog.node(*node).is_none() && catalog.may_come_up(*node);
@@ -306,8 +316,9 @@ fn settings_of(catalog: &Catalog, declare: &DeclareQueue) -> Arguments {
     policies.settings(kind, &declare.arguments, catalog.version())
 }
 
-/// Places a hidden queue that a client of `local` declares. The local node leads. Nodes that are
-/// `lagging` are avoided like those that are down.
+/// Places the hidden queue of an exchange or a protocol, which a client of `local` causes to be
+/// created. The local node becomes the preferred leader. Nodes that are `lagging` are avoided like
+/// those that are down.
 pub fn place_hidden_queue(
     catalog: &Catalog,
     local: NodeId,

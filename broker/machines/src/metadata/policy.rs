@@ -178,7 +178,8 @@ impl Policy {
             .is_some_and(|pattern| pattern.matches(name))
     }
 
-    /// The steps that matching `name` takes, rounded up; `None` if they are more than `max`.
+    /// The number of regular expression matcher steps that matching the pattern against `name`
+    /// takes, rounded up; `None` if that is more than `max`.
     pub(super) fn matching_steps(&self, name: &str, max: usize) -> Option<usize> {
         let Some(pattern) = &self.compiled else {
             return Some(1);
@@ -208,8 +209,8 @@ impl fmt::Debug for Policy {
     }
 }
 
-/// A vhost's policies for classic queues, as a protocol's store gets them in
-/// [`Arguments::policies`].
+/// A vhost's policies for classic queues. The hidden queue that keeps a protocol's state (a store)
+/// gets them in [`Arguments::policies`], and applies them to its sessions.
 #[derive(Clone, Debug, Default)]
 pub struct Policies(Vec<Arc<Policy>>);
 
@@ -348,8 +349,8 @@ impl EffectivePolicies {
             .map(ExchangeName::from)
     }
 
-    /// Whether both have the very same policies, compared by address. A policy that was set again
-    /// counts as another one.
+    /// Whether `self` and `other` have the very same policies, compared by address. A policy that
+    /// was set again counts as a different one, even with the same contents.
     pub fn is_same(&self, other: &Self) -> bool {
         let address = |policy: &Option<Arc<Policy>>| policy.as_ref().map(Arc::as_ptr);
         address(&self.user) == address(&other.user)

@@ -1,4 +1,7 @@
 //! What a principal may do, given the user table and its permissions.
+//!
+//! A *principal* is somebody who has logged in, through any authentication backend. The *user
+//! table* is the broker's internal database of users, in the metadata.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,7 +21,8 @@ impl Principal {
         catalog.user(&self.name)
     }
 
-    /// The principal's tags: those from other backends, then the further ones in the user table.
+    /// The principal's user tags: first those from external backends, then any further ones from
+    /// the user table.
     pub fn tags<'a>(&'a self, catalog: &'a Catalog) -> impl Iterator<Item = &'a str> {
         let account_tags = self
             .account(catalog)
@@ -72,9 +76,9 @@ impl Principal {
         }
     }
 
-    /// Whether the principal may be barred from publishing to `exchange` with some routing key,
-    /// even if it may publish with the key `#`. A remote backend that allows `#` is taken to allow
-    /// all keys.
+    /// Whether topic permissions may forbid the principal some routing key on `exchange`, even if
+    /// they allow publishing with the literal key `#`. Always false for a remote backend: one that
+    /// allows `#` is taken to allow all keys.
     pub fn has_key_limit(&self, catalog: &Catalog, vhost: &str, exchange: &str) -> bool {
         match &self.rights {
             Rights::Local => catalog
@@ -89,7 +93,8 @@ impl Principal {
 }
 
 impl Caller {
-    /// The caller of a request that `principal` makes from `peer`, with the tags that it has now.
+    /// Describes `principal` as the caller of an HTTP request from the address `peer`, with the
+    /// user tags that the principal has now.
     pub fn new(principal: Principal, peer: IpAddr, catalog: &Catalog) -> Self {
         let tags = principal.tags(catalog).map(str::to_owned).collect();
         Self {

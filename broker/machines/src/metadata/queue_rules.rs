@@ -1,5 +1,5 @@
-//! What a node's configuration says about declarations of queues. The proposer applies it; the
-//! machine does not know it.
+//! The restrictions that a node's configuration puts on queue declarations. The node checks them
+//! before it proposes a declaration; the state machine does not know them.
 
 use warren_model::types::Table;
 
@@ -7,7 +7,8 @@ use super::arguments::Kind;
 use super::change::DeclareQueue;
 use super::objects::Queue;
 
-/// The arguments that a relaxed redeclaration must still get right.
+/// The arguments that must still match when a client is allowed to redeclare a quorum queue as a
+/// classic queue.
 const COMPARED_ARGUMENTS: [&str; 7] = [
     "x-dead-letter-exchange",
     "x-dead-letter-routing-key",

@@ -1,9 +1,14 @@
 //! Keeps the cluster's redundancy: compares each replicated queue's placement with what is wanted,
 //! and plans moves.
 //!
-//! It runs on the metadata's leader. All that it needs is in the catalog, so the next leader goes
-//! on where it has stopped. It never leaves a queue with fewer replicas than before. A queue's
-//! leader performs the move: see `moves.rs`.
+//! The reconciler runs on the leader of the metadata's Raft group. All that it needs is in the
+//! catalog, so the next leader goes on where the last one has stopped. It never leaves a queue with
+//! fewer replicas than before. A queue's own leader performs the move: see `moves.rs`.
+//!
+//! A *move* changes which nodes have a queue's replicas, or which one is its preferred leader. A
+//! node *awaits its share* if it is new or has lost its replicas, and the reconciler has yet to
+//! rebalance replicas and leaders onto it. A node is *overdue* if it has been down for so long that
+//! its replicas are replaced. A *zone* is a failure domain.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,8 +30,8 @@ const APPLY_MS: u64 = 10_000;
 /// After this time a move no longer counts against [`Rules::moves_max`], so that crashed queues
 /// cannot hold up all others.
 const MOVE_MS: u64 = 600_000;
-/// The least difference in load that a move for a share narrows. With a difference of 1, a later
-/// move could undo it.
+/// A rebalancing move is only made if the giving node has at least this many more replicas, or
+/// leaders, than the receiving node. With a difference of 1, a later move could undo the move.
 const IMBALANCE_MIN: usize = 2;
 
 /// A node's options for the reconciler. Only the options of the metadata's leader take effect.
@@ -34,7 +39,8 @@ const IMBALANCE_MIN: usize = 2;
 pub struct Rules {
     /// Whether the reconciler plans any moves.
     pub is_enabled: bool,
-    /// The number of replicas of a queue for which nobody has chosen one.
+    /// The default number of replicas, for a queue for which neither its declaration nor an
+    /// operator has chosen a number.
     pub group_size: usize,
     /// The least number of replicas of any queue.
     pub group_size_min: usize,
@@ -96,16 +102,18 @@ pub enum Reason {
     /// One zone has too many of the queue's replicas.
     #[error("too many replicas in one zone")]
     Zone,
-    /// A node that awaits its share takes over one of the queue's replicas.
+    /// Rebalancing: a node that has yet to get its fair share of the load takes over one of the
+    /// queue's replicas.
     #[error("a new node's share of the replicas")]
     ReplicaShare,
-    /// A node that awaits its share becomes the queue's preferred leader.
+    /// Rebalancing: a node that has yet to get its fair share of the load becomes the queue's
+    /// preferred leader.
     #[error("a new node's share of the leaders")]
     LeaderShare,
 }
 
-/// Plans the moves that keep queues replicated and spread. Every node has one, and only that of
-/// the metadata's leader plans.
+/// Plans the moves that keep queues replicated and spread over zones and nodes. Every node has a
+/// reconciler, but only the one on the metadata's leader plans moves.
 pub struct Reconciler {
     rules: Rules,
     node_states: BTreeMap<NodeId, NodeState>,
@@ -130,7 +138,7 @@ struct SubmittedMove {
     added_nodes: Vec<NodeId>,
 }
 
-/// The nodes that have ever started, by what the reconciler may do with them.
+/// The nodes that have ever started, classified by what the reconciler may do with them.
 #[derive(Default)]
 struct NodeSets {
     /// The nodes that are live and reachable.
@@ -139,16 +147,16 @@ struct NodeSets {
     usable: Vec<NodeId>,
     /// The nodes that have been down for so long that their replicas are replaced.
     overdue: Vec<NodeId>,
-    /// The nodes that are to get their share now. Empty while any node is neither usable nor
-    /// overdue, because that node would not take part in the sharing.
+    /// The nodes onto which replicas and leaders are to be rebalanced now. Empty while any node is
+    /// neither usable nor overdue, because that node would be left out of the rebalancing.
     awaiting_share: Vec<NodeId>,
 }
 
 /// A possible move of one queue.
 struct CandidateMove {
     reason: Reason,
-    /// For a share: how many more replicas or leaders the giving node has than the receiving one.
-    /// Otherwise 0.
+    /// For a rebalancing move: how many more replicas or leaders the giving node has than the
+    /// receiving one. Otherwise 0.
     imbalance: usize,
     replicas: Vec<NodeId>,
     leader: NodeId,
@@ -162,7 +170,8 @@ impl CandidateMove {
 }
 
 impl SubmittedMove {
-    /// Whether the change is probably still on its way through the metadata's log.
+    /// Whether the change that starts this move is probably still on its way through the metadata's
+    /// log.
     fn awaits_apply(&self, queue: &Queue, now_ms: u64) -> bool {
         queue.placement == self.old_placement && now_ms < self.submitted_ms + APPLY_MS
     }
@@ -199,13 +208,14 @@ impl Reconciler {
         }
 
         let nodes = self.classify_nodes(catalog, facts);
+        // Stop counting the moves that have finished or are stuck.
         self.submitted_moves.retain(|group, submitted| {
             catalog.queue_by_group(*group).is_some_and(|queue| {
                 submitted.awaits_apply(queue, now_ms)
                     || submitted.is_progressing(queue, &nodes, now_ms)
             })
         });
-        // A plan must count the load of the earlier moves.
+        // Wait until the earlier moves are in the catalog, because a plan must count their load.
         if self.has_unapplied_moves(catalog, now_ms) {
             return Vec::new();
         }
@@ -281,7 +291,8 @@ impl Reconciler {
     }
 
     /// Plans the most urgent moves, as many as may be under way, and records them as submitted.
-    /// When nothing is left to move, it reports the new nodes' shares as assigned.
+    /// When nothing is left to move, it returns the changes that mark the rebalancing onto new
+    /// nodes as done.
     fn plan(
         &mut self,
         catalog: &Catalog,
@@ -323,7 +334,7 @@ impl Reconciler {
             changes.push((change, Some(candidate.reason)));
         }
 
-        // A move to a node that is down may never end, so it does not hold up the report.
+        // A move to a node that is down may never end, so it does not delay `ShareAssigned`.
         let is_moving =
             |queue: &Queue| queue.move_epoch().is_some() && nodes.are_up(queue.wanted());
         let is_idle = self.submitted_moves.is_empty()
@@ -336,8 +347,8 @@ impl Reconciler {
         changes
     }
 
-    /// The most urgent move in the cluster, with its queue. Only the oldest queue of each layout is
-    /// considered, because the others need the same.
+    /// The most urgent move in the cluster, with its queue. Of each set of queues that are placed
+    /// alike (a layout), only the oldest is considered, because the others need the same move.
     fn most_urgent_move<'a>(
         &self,
         catalog: &'a Catalog,
@@ -363,7 +374,8 @@ impl NodeSets {
         self.count_up(nodes) == nodes.len()
     }
 
-    /// Whether a majority of the queue's voters may be up, which its group needs to move.
+    /// Whether a majority of the queue's voters may be up. Its Raft group needs that majority to
+    /// change its members.
     fn may_have_quorum(&self, queue: &Queue) -> bool {
         let replicas = queue.replicas();
         let up_count = self.count_up(replicas);
@@ -412,8 +424,9 @@ impl NodeSets {
         self.best_share_move(catalog, queue)
     }
 
-    /// The queue's replicas after those on overdue nodes are replaced and the missing ones added,
-    /// as far as there are nodes. `size` is the number of replicas that it should have.
+    /// The replicas that the queue would have after a repair: those on nodes that have been down
+    /// for too long are replaced, and missing ones are added, as far as there are suitable nodes.
+    /// `size` is the number of replicas that the queue should have.
     fn repaired_replicas(&self, catalog: &Catalog, queue: &Queue, size: usize) -> Vec<NodeId> {
         let excluded = &queue.wish().excluded;
         let mut replicas = queue.wanted().to_vec();
@@ -428,8 +441,9 @@ impl NodeSets {
                 continue;
             };
 
-            // The replacement must not make another zone indispensable: the replica would stay
-            // there when the overdue node's zone is back.
+            // The replacement must not put so many replicas into its zone that the queue's quorum
+            // depends on that zone. The replica would stay there even when the overdue node's zone
+            // is back.
             let others_in_new_zone = catalog.count_in_zone_of(spare, &others);
             let others_in_old_zone = catalog.count_in_zone_of(*overdue, &others);
             let is_no_worse = others_in_new_zone <= others_in_old_zone;
@@ -442,8 +456,8 @@ impl NodeSets {
         catalog.grow_replicas(excluded, replicas, size, &self.usable)
     }
 
-    /// The queue's replicas after one has moved out of a zone that has too many of them. `None` if
-    /// no zone has, or no node can take the replica.
+    /// The replicas that the queue would have after one has moved out of a zone that has too many
+    /// of them. `None` if no zone has too many, or if no node can take the replica.
     fn leave_crowded_zone(
         &self,
         catalog: &Catalog,
@@ -476,8 +490,8 @@ impl NodeSets {
         Some(with(others, spare))
     }
 
-    /// The best move that gives one of the queue's replicas, or its leader, to a node that awaits
-    /// its share.
+    /// The best rebalancing move for this queue: it gives one of the queue's replicas, or the
+    /// preferred leadership, to a node that has yet to get its fair share of the load.
     fn best_share_move(&self, catalog: &Catalog, queue: &Queue) -> Option<CandidateMove> {
         let replicas = queue.wanted();
         // A single replica stays: while it moves, its queue would depend on two nodes.
@@ -508,7 +522,8 @@ impl NodeSets {
     }
 }
 
-/// The move that makes `receiver`, which has a replica of the queue, its preferred leader.
+/// The rebalancing move that makes `receiver` the queue's preferred leader. `receiver` already has
+/// a replica of the queue.
 fn leader_share_move(catalog: &Catalog, queue: &Queue, receiver: NodeId) -> CandidateMove {
     let giver_load = catalog.load(queue.preferred_leader()).leaders;
     CandidateMove {

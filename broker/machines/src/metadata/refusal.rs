@@ -24,10 +24,11 @@ pub enum Refusal {
          inspect and update its metadata"
     )]
     VhostProtected,
-    /// Only the vhost's migration may make this change until it has committed.
+    /// The vhost is being migrated from another broker. Until that migration has committed, only
+    /// the migration may make this change.
     #[error("vhost '{0}' has not moved to this cluster yet: see `warrenctl migrate status`")]
     Migrating(VhostName),
-    /// The change was decided on another revision of the vhost's migration record.
+    /// The vhost's migration record has changed since the proposer of this change read it.
     #[error("the migration of vhost '{0}' has changed meanwhile")]
     MigrationChanged(VhostName),
     /// The exchange does not exist.
@@ -246,7 +247,7 @@ pub enum Refusal {
         /// The format version that the cluster uses.
         agreed: u16,
     },
-    /// The node with this name cannot be forgotten while it is alive.
+    /// The node with this name cannot be removed from the cluster while it is alive.
     #[error("node '{0}' is still marked alive")]
     NodeRuns(String),
     /// The format version cannot be raised, because some nodes are down or do not support it.
@@ -281,7 +282,7 @@ pub enum Refusal {
          with an empty one, and with a clock that is not behind the others'"
     )]
     NodeForgotten(String),
-    /// The node cannot be forgotten while queues are placed on it.
+    /// The node cannot be removed from the cluster while queues are placed on it.
     #[error("node '{node}' is still to hold a replica of {queue}{}", and_more(*.more))]
     NodeInUse {
         /// The node's name.
@@ -299,7 +300,8 @@ pub enum Refusal {
         /// The text of the first refusal, perhaps shortened.
         text: String,
     },
-    /// Stored replicas cannot be adopted as a queue. The text says why.
+    /// Replicas that nodes have on disk, but whose declaration the metadata have lost, cannot be
+    /// turned into a queue again. The text says why.
     #[error("the queue cannot be adopted: {0}")]
     NotAdopted(&'static str),
     /// The command does not decode or has invalid contents, as when something other than this

@@ -1,9 +1,9 @@
 //! Deduplication of requests.
 //!
 //! Requesters retry unanswered requests, so a command may be in the log twice, the second time long
-//! after other changes have built on the first. Each incarnation numbers its requests from 1, so it
-//! is enough to remember a watermark up to which all were applied, and the applied numbers above
-//! it.
+//! after other changes have built on the first. Each incarnation (one lifetime of a node's process)
+//! numbers its requests from 1. So it is enough to remember a watermark up to which all requests
+//! were applied, and the applied numbers above it.
 //!
 //! A requester misses the first reply if its node skips that entry by installing a snapshot. So the
 //! latest refusals are remembered as well, and a retry gets the same one.

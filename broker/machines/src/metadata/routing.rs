@@ -2,6 +2,11 @@
 //!
 //! This runs for every message whose route is not cached. Each exchange's matcher compares the
 //! message with that exchange's bindings; this module walks from one exchange to the next.
+//!
+//! A queue's *group* is its unique id. A *store* is the hidden queue in which a protocol keeps a
+//! vhost's state, such as MQTT sessions. An *inbox* is the transient queue through which one node's
+//! clean MQTT sessions get their messages. Both have *filters*: the topic patterns that their
+//! sessions subscribe to.
 
 use std::sync::Arc;
 
@@ -102,7 +107,8 @@ impl Catalog {
     ) -> Result<Vec<GroupId>, Unroutable> {
         let mut groups = Vec::new();
         let mut reached = ReachedExchanges::new(contents, first);
-        // The keys that the message has when it reaches exchanges, by their positions in `reached`.
+        // The de-duplication key that the message brings along to each exchange from an earlier
+        // one, by the exchange's position in `reached`.
         let mut inherited_keys: FxHashMap<usize, DeduplicationKey> = FxHashMap::default();
         let mut targets = Vec::new();
 
@@ -137,6 +143,8 @@ impl Catalog {
                 }
             }
 
+            // Pass the de-duplication key on to the exchanges and queues that this exchange has
+            // added.
             if let Some(key) = key {
                 let new_positions = exchanges_before..reached.in_order.len();
                 inherited_keys.extend(new_positions.map(|position| (position, key)));
@@ -150,8 +158,8 @@ impl Catalog {
         Ok(groups)
     }
 
-    /// The message's key in `exchange`; `None` if the exchange does not de-duplicate, or the
-    /// message has no key.
+    /// The key by which `exchange` de-duplicates the message; `None` if the exchange does not
+    /// de-duplicate, or the message has no such key.
     fn deduplication_key(
         &self,
         exchange: &Exchange,
@@ -196,7 +204,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// The filters that the protocols' stores have on an exchange, in place of bindings.
+    /// The topic patterns by which the vhost's protocol stores subscribe to `exchange`, one set for
+    /// each store. Stores have these filters in place of bindings.
     pub fn stored_filters<'a>(
         &'a self,
         vhost: &str,
@@ -282,7 +291,8 @@ fn route_by_queue_name(contents: &VhostContents, message: &RoutingInput<'_>) -> 
 struct ReachedExchanges<'a> {
     contents: &'a VhostContents,
     in_order: Vec<&'a Exchange>,
-    /// The ids of `in_order`. It is only filled once there are [`FEW_EXCHANGES`].
+    /// The ids of the exchanges in `in_order`. The set is only filled once there are
+    /// [`FEW_EXCHANGES`].
     ids: FxHashSet<u64>,
 }
 

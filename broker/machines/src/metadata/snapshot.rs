@@ -2,6 +2,10 @@
 //! end at row boundaries.
 //!
 //! Rows are written in the order of the maps, so equal catalogs give equal bytes.
+//!
+//! A queue's *group* is its unique id. A *store* is the hidden queue in which a protocol keeps a
+//! vhost's state. An *ended* queue was deleted, but may still have dead-lettered messages to
+//! forward.
 
 use std::sync::Arc;
 
@@ -67,9 +71,10 @@ enum Row {
         declared: DeclareExchange,
     },
     Queue(QueueRow),
-    /// A queue that differs from an earlier one, its model, only in its group, name and placement
-    /// epoch. The fields are those three, and the model's group. When there are very many queues,
-    /// most fit this row, which takes a tenth of the time and space.
+    /// The short form for a queue that differs from an earlier one, its model, only in its group
+    /// id, name and placement epoch. The fields are those three values, and the model's group id.
+    /// When there are very many queues, most fit this row, which takes a tenth of the time and
+    /// space of a full one.
     Like(GroupId, QueueName, u64, GroupId),
     Store(StoreRow),
     /// A binding, with its [number](super::Binding::number).
@@ -125,7 +130,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// Appends a row. If it makes the current chunk too long, it begins the next one instead.
+    /// Appends a row. If the row would make the current chunk too long, it begins a new chunk.
     fn push(&mut self, row: Row) {
         let row_start = self.current_chunk.len();
         codec::append_json(&mut self.current_chunk, &row, b'\n');
@@ -247,7 +252,8 @@ fn write_parameters_and_policies(catalog: &Catalog, writer: &mut Writer) {
     }
 }
 
-/// Writes the exchanges. An exchange's row also stands for its hidden queue.
+/// Writes the exchanges. The hidden queue of a delayed or recent-history exchange gets no row of
+/// its own, because it is recreated from the exchange's row.
 fn write_exchanges(catalog: &Catalog, writer: &mut Writer) {
     for contents in catalog.vhosts.values() {
         for exchange in contents.exchanges.values() {
@@ -297,7 +303,8 @@ struct Likeness<'a> {
 }
 
 impl<'a> Likeness<'a> {
-    /// The queue's likeness; `None` for an unusual queue, which always gets a full row.
+    /// The properties by which `queue` is compared with others for the short form of a row; `None`
+    /// for an unusual queue, which always gets a full row.
     fn of(queue: &'a Queue) -> Option<Self> {
         if queue.is_ended() || queue.is_transient() || !queue.skipped_entries.is_empty() {
             return None;
@@ -542,7 +549,9 @@ fn restore_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
     Ok(())
 }
 
-/// Declares the row's queue again under its old group, and repeats what has happened to it since.
+/// Recreates the row's queue under its old group id, and then restores the state that its
+/// declaration does not give: its skipped entries, whether it may have dead letters, and whether it
+/// was deleted.
 fn restore_queue(edit: &mut Edit<'_>, row: QueueRow) -> Result<(), Error> {
     edit.id = row.group;
     let queue = edit

@@ -1,8 +1,8 @@
 //! Super streams. A super stream is a direct exchange with streams, its partitions, bound to it in
 //! a fixed order.
 //!
-//! The metadata know nothing more of it, so what AMQP clients declare in the same way is a super
-//! stream too.
+//! The metadata have no separate record of a super stream. So an exchange with streams that AMQP
+//! clients declare in the same way is a super stream too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

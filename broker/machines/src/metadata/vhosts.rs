@@ -1,5 +1,9 @@
 //! Performs the changes of vhosts and of what operators set in them: limits, policies, runtime
 //! parameters with the leases of their bridges, and migration records.
+//!
+//! A *bridge* is a shovel or a federation link, and its *lease* says which node runs it. A shovel's
+//! *checkpoint* is its progress. Its *substitute queue* is the server-named queue that it uses if
+//! its user may not declare the configured one. A *migration* moves a vhost in from another broker.
 
 use std::sync::Arc;
 
@@ -147,8 +151,8 @@ pub(super) fn set_migration(
     Ok(())
 }
 
-/// A vhost's attributes for changing them, or the refusal for a vhost that does not exist.
-/// Published catalogs keep the old attributes.
+/// Mutable access to a vhost's attributes, or the refusal for a vhost that does not exist. The
+/// attributes are copied on write, so catalogs that were already published keep the old ones.
 fn vhost_mut<'a>(edit: &'a mut Edit<'_>, name: &VhostName) -> Result<&'a mut Vhost, Refusal> {
     match edit.catalog.vhosts.get_mut(name) {
         Some(contents) => Ok(Arc::make_mut(&mut contents.vhost)),
@@ -208,8 +212,8 @@ pub(super) fn clear_parameter(edit: &mut Edit<'_>, key: &ParameterKey) -> Result
     }
 }
 
-/// Performs `step` on a bridge's lease, if the lease still has `expected_epoch`. So a node that has
-/// lost the lease can change nothing.
+/// Performs `step` on the lease for a shovel or federation link, if the lease still has
+/// `expected_epoch`. So a node that has lost the lease can change nothing.
 pub(super) fn step_bridge_lease(
     edit: &mut Edit<'_>,
     bridge: u64,
@@ -244,8 +248,9 @@ pub(super) fn step_bridge_lease(
     }
 }
 
-/// Copies the checkpoint and the substitute queue that a shovel's holder reports into the stored
-/// parameter. Deletes the shovel if it has no more messages to move.
+/// Copies a shovel's checkpoint and substitute queue from `report` into the shovel's stored
+/// parameter. The report comes from the node that runs the shovel. Deletes the shovel if it has no
+/// more messages to move.
 fn record_shovel_progress(edit: &mut Edit<'_>, report: &Parameter) {
     let key = report.key();
     let Some(stored) = edit.catalog.parameters.get(&key) else {

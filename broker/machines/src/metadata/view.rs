@@ -3,6 +3,10 @@
 //!
 //! The metadata's replica publishes a [`Catalog`] after each apply. A [`View`] gives readers the
 //! latest one, and tells them whether it is recent enough to be used.
+//!
+//! A node that makes a change normally confirms it to the client only when all reachable nodes have
+//! applied it. It does not wait for a *lagging* node. That node instead makes its own clients wait
+//! until it has caught up, or *gives up* waiting if it is too far behind.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,11 +32,13 @@ pub struct View {
 /// replicated.
 #[derive(Default)]
 struct Lag {
-    /// The log index up to which other nodes have answered changes without waiting for this one.
+    /// The log index up to which other nodes have confirmed changes to their clients without
+    /// waiting for this node to apply them.
     required: AtomicU64,
     /// The log index that the published catalog has reached.
     reached: AtomicU64,
-    /// The log index up to which clients no longer wait, because this node is too far behind.
+    /// The log index up to which this node's clients no longer wait for the catalog, because the
+    /// node is too far behind.
     given_up: AtomicU64,
     /// The other nodes that are lagging.
     peers: ArcSwap<Vec<NodeId>>,
@@ -65,7 +71,8 @@ impl View {
     }
 
     /// The log index that [`View::reached`] must reach before a request that arrives now may use
-    /// the catalog. Other nodes have answered changes up to it without waiting for this one.
+    /// the catalog. Other nodes have confirmed changes up to this index to their clients, without
+    /// waiting for this node to apply them.
     #[inline]
     pub fn required(&self) -> u64 {
         self.lag.required.load(Ordering::Acquire)
@@ -77,24 +84,25 @@ impl View {
         self.lag.reached.load(Ordering::Acquire)
     }
 
-    /// The log index that a client's request compares with [`View::required`]: the one that the
-    /// catalog has reached, or a later one that this node has [given up](View::give_up) waiting
-    /// for. Only messages that are confirmed already wait for [`View::reached`] without a time
-    /// limit.
+    /// The log index that counts as applied for clients' requests, which wait until it is at least
+    /// [`View::required`]. It is the index that the catalog has reached, or a later one that this
+    /// node has [given up](View::give_up) waiting for. Only messages that are confirmed already
+    /// wait for [`View::reached`] instead, without a time limit.
     #[inline]
     pub fn served(&self) -> u64 {
         self.reached()
             .max(self.lag.given_up.load(Ordering::Acquire))
     }
 
-    /// Whether clients are being served from a catalog that lacks changes which other nodes have
-    /// answered. Call this before reading the catalog.
+    /// Whether this node has stopped waiting to catch up, and serves clients from a catalog that
+    /// lacks changes which other nodes have already confirmed. Call this before reading the
+    /// catalog.
     #[inline]
     pub fn has_given_up(&self) -> bool {
         self.lag.given_up.load(Ordering::Acquire) > self.reached()
     }
 
-    /// This node's read lease on the metadata.
+    /// This node's read lease: the time for which it may route by its own copy of the metadata.
     #[inline]
     pub fn lease(&self) -> &ReadLease {
         &self.lease
@@ -112,8 +120,8 @@ impl View {
         self.lag.required.store(required, Ordering::Release);
     }
 
-    /// The other nodes that were slow to apply this node's latest change, or have reported a sick
-    /// disk since.
+    /// The other nodes that were slow to apply this node's latest change, or have reported a hung
+    /// or very slow disk since.
     pub fn lagging_peers(&self) -> Arc<Vec<NodeId>> {
         self.lag.peers.load_full()
     }
@@ -164,7 +172,8 @@ impl View {
         self.catalog.load().queue(vhost, name).cloned()
     }
 
-    /// Looks up a queue by its group in the latest catalog. Hidden and ended queues are found too.
+    /// Looks up a queue by its group id in the latest catalog. This also finds hidden queues, and
+    /// deleted ones that still forward dead-lettered messages.
     pub fn queue_by_group(&self, group: GroupId) -> Option<Arc<Queue>> {
         self.catalog.load().queue_by_group(group).cloned()
     }

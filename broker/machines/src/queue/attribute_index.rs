@@ -30,7 +30,7 @@ pub(super) struct AttributeIndex {
     all: BlockMap<Attributes>,
     /// `(expires_ms, message number)` of all ready messages that expire.
     due: BTreeSet<(u64, u64)>,
-    /// The total size of the ready messages.
+    /// The total size of the ready messages for `x-max-length-bytes`.
     ready_size: u64,
     /// All deduplication keys.
     keys: BTreeSet<u128>,
@@ -38,8 +38,8 @@ pub(super) struct AttributeIndex {
     modified: BTreeMap<u64, Modified>,
     /// The memory that `modified` takes, in bytes.
     modified_bytes: usize,
-    /// The message groups, if the queue has them. The queue adds their members, and this index
-    /// passes the members' changes of state on.
+    /// The message groups, if the queue has them. The queue adds messages to them directly, and
+    /// this index passes each later change of a message's state on to them.
     pub(super) message_groups: Option<Box<MessageGroups>>,
 }
 
@@ -87,7 +87,8 @@ impl AttributeIndex {
         }
     }
 
-    /// Adds a message that becomes ready to the expiry index and to the total ready size.
+    /// Records that a message becomes ready: adds it to the expiry index and to the total ready
+    /// size, and tells its message group.
     #[inline]
     pub(super) fn mark_ready(&mut self, seq: u64) {
         if let Some(groups) = &mut self.message_groups {
@@ -103,7 +104,8 @@ impl AttributeIndex {
         }
     }
 
-    /// Notes that a ready message is delivered.
+    /// Records that a ready message is delivered: removes it from the expiry index and from the
+    /// total ready size, and tells its message group.
     #[inline]
     pub(super) fn mark_delivered(&mut self, seq: u64) {
         if let Some(groups) = &mut self.message_groups {

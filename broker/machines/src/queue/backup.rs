@@ -75,8 +75,8 @@ impl QueueMachine {
         }
     }
 
-    /// Called on a backup snapshot: its messages in the order of delivery, with the delayed ones at
-    /// their original positions.
+    /// Lists this machine's messages for a backup, in the order of delivery, with the delayed ones
+    /// at their original positions. Only called on the machine of a backup snapshot.
     pub(super) fn saved_messages(&self) -> impl Iterator<Item = SavedMessage> + use<> {
         let mut messages = self.ready.clone();
         for (seq, delayed) in self.delayed.iter() {
@@ -102,8 +102,8 @@ impl QueueMachine {
         })
     }
 
-    /// Adds a message from a backup, unless it has a duplicate key. Length limits do not refuse it,
-    /// because the queue has accepted it before.
+    /// Adds a message from a backup, unless another message in the queue has its de-duplication
+    /// key. Length limits do not refuse it, because the queue has accepted it before.
     pub(super) fn add_restored(&mut self, arrival: &Arrival<'_>, state: &Restore) {
         let key = self.unique_key(arrival);
         if key > 0 && self.attribute_index.has_key(key) {

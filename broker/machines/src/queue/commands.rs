@@ -1,5 +1,8 @@
 //! What sessions ask of a queue besides publishing and settling: basic.get, purge, and deliveries
 //! that they have missed.
+//!
+//! A *resync* is a session's request to repeat deliveries that it has missed. `slot` is the
+//! session's index in the machine.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +13,7 @@ use super::ready::Message;
 use super::{QueueMachine, Unacked};
 use crate::base::{Effect, Leaving, Redelivered};
 
-/// A delivery that a resync repeats.
+/// An unacked delivery that is sent again because its session may have missed it.
 #[derive(Clone, Copy)]
 struct RepeatedDelivery<'a> {
     /// The session's number for the consumer; 0 for a basic.get.
@@ -21,7 +24,8 @@ struct RepeatedDelivery<'a> {
 }
 
 impl QueueMachine {
-    /// The effect that delivers the message with the number `seq` to the holder in `unacked`.
+    /// The effect that delivers the message with the number `seq` to the session and consumer that
+    /// `unacked` names.
     pub(super) fn delivery_effect(&self, seq: u64, unacked: &Unacked) -> Effect {
         let is_get = unacked.consumer == Unacked::GET;
         Effect::Deliver {
@@ -49,7 +53,8 @@ impl QueueMachine {
         }
     }
 
-    /// The reply that follows the delivery for a basic.get.
+    /// The reply that follows the delivery for a basic.get, with the number of messages that are
+    /// still ready.
     fn get_ok(&self) -> ReplyKind {
         let ready = self.ready.len() as u64;
         ReplyKind::GetOk(queue::GetOk { ready })
@@ -74,8 +79,9 @@ impl QueueMachine {
         self.record_use();
         self.receivers[slot].is_receiver = true;
 
-        // The previous leader may have answered this command already, or have given the next
-        // message to somebody else.
+        // The handover is not finished for the queue or for this session. The previous leader may
+        // have answered this command already, or have given the next message to somebody else, so
+        // the session has to ask again.
         if self.handover.is_some() || self.receivers[slot].unfenced_term > 0 {
             let reply = ReplyKind::GetAgain(queue::GetAgain {});
             self.base.reply(slot, seq, reply, out);
@@ -125,8 +131,8 @@ impl QueueMachine {
         self.base.reply(slot, seq, reply, out);
     }
 
-    /// Answers the call that purges the message group with this key. The answer has one byte: 1 if
-    /// messages are left, so that the call must be repeated.
+    /// Answers a request to purge the message group with this key. The answer has one byte: 1 if
+    /// messages are left, so that the session must repeat the request.
     pub(super) fn answer_group_purge(&self, slot: u32, seq: u64, key: &str, out: &mut Vec<Effect>) {
         let has_more = self.waiting_with(key).next().is_some();
         let reply = ReplyKind::Answer(vec![u8::from(has_more)].into());
@@ -135,8 +141,9 @@ impl QueueMachine {
 
     /// Removes the ready and the delayed messages, and returns the count to report to the client.
     ///
-    /// During a handover, a client may hold any of the leased messages. These stay ready for now,
-    /// and the end of the handover removes those that nobody holds.
+    /// During a handover, a client may hold any of the messages that the previous leader could
+    /// deliver before the commit. These stay ready for now, and the end of the handover removes
+    /// those that nobody holds.
     pub(super) fn purge(&mut self) -> u64 {
         self.expire_all();
         let was_purged = self
@@ -189,7 +196,8 @@ impl QueueMachine {
         }
     }
 
-    /// Repeats the unacked deliveries that a resync asks for, as far as its size limit allows.
+    /// Sends again the unacked deliveries that the session in `slot` asks for in `request`, as far
+    /// as the request's size limit allows.
     pub(super) fn repeat_deliveries(
         &self,
         slot: u32,
@@ -219,7 +227,8 @@ impl QueueMachine {
         }
     }
 
-    /// The unacked deliveries that a resync asks for, sorted by consumer and delivery number.
+    /// The unacked deliveries that the session in `slot` asks to have repeated, sorted by consumer
+    /// and delivery number.
     fn requested_deliveries(
         &self,
         slot: u32,

@@ -1,5 +1,5 @@
-//! Frees large trees on another thread. They are no longer part of the machine's state, so the time
-//! at which they are freed cannot affect any replica.
+//! Frees a queue's large collections on another thread. They are no longer part of the machine's
+//! state, so the time at which they are freed cannot affect any replica.
 
 /// Collections with fewer records are dropped in place, because starting a thread would cost more.
 const RECORDS_MIN: usize = 100_000;

@@ -9,8 +9,9 @@ use crate::base::commands::end_queue;
 use crate::base::{Effect, Overflow, Reason, Rules as _};
 
 impl QueueMachine {
-    /// Does everything that is due at the time of the new entry, before the entry's commands are
-    /// applied. `had_expired_left` says whether the previous entry left expired messages behind.
+    /// Handles all timers that are due at the time of a new log entry, before its commands are
+    /// applied: retry delays, message expiry, acknowledgement timeouts and `x-expires`.
+    /// `had_expired_left` says whether the previous entry left expired messages behind.
     #[inline]
     pub(super) fn advance_time(&mut self, had_expired_left: bool, out: &mut Vec<Effect>) {
         let requeued = self.requeue_delayed();
@@ -58,8 +59,9 @@ impl QueueMachine {
         }
     }
 
-    /// When `x-expires` needs the next entry: to start the idle time, to show that the leader still
-    /// works, or to end the queue. `None` if the queue does not expire, or has consumers.
+    /// When the leader must write the next log entry for `x-expires`: to start the idle time, to
+    /// show that the leader still works, or to delete the queue. `None` if the queue does not
+    /// expire, or has consumers.
     #[inline]
     pub(super) fn next_idle_check(&self) -> Option<u64> {
         let expires_ms = self.base.config.settings.expires_ms?;
@@ -76,7 +78,7 @@ impl QueueMachine {
     }
 
     /// Removes expired messages from any position in the queue, up to the limit for one log entry.
-    /// Does nothing during a handover.
+    /// Does nothing while a new leader finds out who holds uncommitted deliveries (a *handover*).
     #[inline]
     pub(super) fn expire(&mut self) {
         if self.handover.is_some() {
@@ -110,15 +112,15 @@ impl QueueMachine {
         if !config.depends_on_ready() {
             return true;
         }
-        // Here a publish depends on the ready messages, so only an entry with nothing but a tick
-        // may leave any.
+        // In this queue the outcome of a publish depends on the ready messages. So only an entry
+        // with nothing but a `Tick` may leave expired messages behind.
         let index = &self.attribute_index;
         index.has_more_due(config.bounds.expired_max, self.base.now_ms)
             && system(&Command::Tick) == payload
     }
 
-    /// Whether this entry has reached its limit, so that the next one has to remove more expired
-    /// messages.
+    /// Whether the current log entry has removed as many expired messages as it may, and more are
+    /// left for the next entry.
     #[inline]
     pub(super) fn has_expired_left(&self) -> bool {
         self.expired_left == 0 && self.attribute_index.has_due(self.base.now_ms)

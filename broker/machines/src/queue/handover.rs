@@ -1,9 +1,11 @@
-//! A handover: a new leader finds out who holds the messages that the previous one has delivered
-//! early.
+//! A *handover*: a new leader finds out who holds the messages that the previous one has delivered
+//! *early*, that is, before the deliveries were committed.
 //!
-//! The entries with those deliveries may be lost. The log only says that they concern the first
-//! ready messages, as many as the lease has, and went to sessions that the log knows as receivers.
-//! Of a message group, only the first message counts, and only while none is unsettled.
+//! The log entries with those deliveries may be lost. The log only has the previous leader's
+//! *lease*: the number of messages at the head of the queue that it could deliver early. These are
+//! the *leased* messages. They can only have gone to sessions that the log knows as receivers. Of a
+//! message group, only the first message counts, and only while none is unsettled. A session
+//! reports each early delivery that it has accepted with a *receipt*.
 //!
 //! ```text
 //!   queue                                          session
@@ -38,43 +40,48 @@ use super::ready::Message;
 use super::{QueueMachine, Unacked};
 use crate::base::{Effect, Leaving, LogRef, Rules as _};
 
-/// The largest lease, in messages. It bounds the work of a handover, and how many messages one can
-/// mark as redelivered that nobody has got.
+/// The most messages that a leader may deliver before the deliveries are committed. This bounds the
+/// work of the next leader's handover, and the number of messages that it may mark as redelivered
+/// although nobody has got them.
 pub(super) const LEASE_MAX: u32 = 8_192;
 
-/// The state of a handover in progress.
+/// The state of a handover in progress, in which a new leader finds out who holds the previous
+/// leader's uncommitted deliveries.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(super) struct Handover {
-    /// The sessions that have neither answered nor ended.
+    /// The sessions that have yet to report their uncommitted deliveries, and have not ended.
     pub(super) awaited: BTreeSet<SessionId>,
-    /// The numbers of the messages that may have been delivered early, each with whether a session
-    /// has sent a receipt for it.
+    /// The numbers of the messages that the previous leader may have delivered before the commit,
+    /// each with whether a session has reported that it holds the message.
     pub(super) leased: BTreeMap<u64, bool>,
-    /// The numbers that lost publishes may have had.
+    /// The message numbers that the previous leader may have given to publishes that were lost with
+    /// it. They are never used again.
     pub(super) skipped: Vec<Range<u64>>,
     /// Whether a session has ended without an answer, or has sent a receipt for a message whose
     /// publish is lost.
     pub(super) is_in_doubt: bool,
-    /// Whether the queue was purged. The leased messages without a receipt are then removed at the
-    /// end.
+    /// Whether the queue was purged during the handover. At its end, the messages in `leased` that
+    /// no session has reported are then removed.
     pub(super) is_purged: bool,
 }
 
 impl QueueMachine {
-    /// Whether the leader may deliver anything early.
+    /// Whether the leader may deliver any message before the delivery is committed.
     #[inline]
     pub fn has_lease(&self) -> bool {
         self.lease != queue::Lease::default()
     }
 
-    /// The sessions that a handover waits for; `None` if there is no handover.
+    /// The sessions that have yet to tell the new leader which uncommitted deliveries they hold;
+    /// `None` if no such handover is in progress.
     #[inline]
     pub fn awaited_sessions(&self) -> Option<impl Iterator<Item = SessionId>> {
         Some(self.handover.as_ref()?.awaited.iter().copied())
     }
 
-    /// Changes the lease, unless a handover is in progress. There is no lease during a handover, so
-    /// that another change of leader need not start a second one.
+    /// Sets the lease, which says what the leader may deliver before the commit. Does nothing
+    /// during a handover: there is no lease then, so that another change of leader need not start a
+    /// second handover.
     pub(super) fn set_lease(&mut self, lease: queue::Lease) {
         if self.handover.is_none() {
             self.lease = queue::Lease {
@@ -84,8 +91,9 @@ impl QueueMachine {
         }
     }
 
-    /// Ends the previous leader's lease, and starts a handover if that leader may have delivered
-    /// anything early.
+    /// Handles a change of leader. If the previous leader may have made uncommitted deliveries,
+    /// suspends all consumers and asks the sessions which of these they hold. In any case, the
+    /// previous leader's permission for such deliveries (its *lease*) ends.
     pub(super) fn begin_handover(&mut self, out: &mut Vec<Effect>) {
         let lease = std::mem::take(&mut self.lease);
         let skipped = if lease.speculates && !self.base.ended {
@@ -124,8 +132,9 @@ impl QueueMachine {
         self.announce_handover(out);
     }
 
-    /// Finds the first `count` messages that a leader could have delivered early. Returns them in
-    /// the form of [`Handover::leased`], without receipts.
+    /// Finds the first `count` messages that the previous leader could have delivered before the
+    /// commit. Returns them in the form of [`Handover::leased`], each as not yet reported by a
+    /// session.
     fn find_leased(&mut self, count: usize) -> BTreeMap<u64, bool> {
         // The messages are taken and put back, because only a message that was taken can be
         // requeued later.
@@ -150,15 +159,17 @@ impl QueueMachine {
         leased
     }
 
-    /// Tells the sessions that the handover waits for, if there is one, that they have to answer.
+    /// Asks the sessions that have not answered the handover to report the uncommitted deliveries
+    /// that they hold. Does nothing if there is no handover.
     pub(super) fn announce_handover(&self, out: &mut Vec<Effect>) {
         for session in self.awaited_sessions().into_iter().flatten() {
             self.remind_session(self.base.session_slots[&session], out);
         }
     }
 
-    /// Records the early deliveries that a session has received and the log does not have. That is
-    /// only needed until the session has answered a handover: otherwise the log has them all.
+    /// Applies a session's receipts for deliveries that it got before they were committed: those
+    /// that the log lacks become unacked messages. Receipts are ignored unless the session has yet
+    /// to answer a handover, because the log otherwise has all its deliveries.
     pub(super) fn accept_receipts(&mut self, slot: u32, receipts: &[queue::EarlyReceipt]) {
         if self.receivers[slot].unfenced_term == 0 {
             return;
@@ -170,7 +181,8 @@ impl QueueMachine {
         }
     }
 
-    /// Records the `nth` of the consecutive deliveries in a receipt, counted from 0.
+    /// Records one uncommitted delivery that a session has reported: the `nth` of the consecutive
+    /// deliveries in `receipt`, counted from 0.
     fn accept_receipt(&mut self, slot: u32, receipt: &queue::EarlyReceipt, nth: u64) {
         let delivery = receipt.delivery.saturating_add(nth);
         let seq = receipt.message.saturating_add(nth);
@@ -188,7 +200,7 @@ impl QueueMachine {
             return;
         };
         if let Some(consumer_slot) = consumer_slot {
-            // The consumer is suspended, so its place in the rotation cannot change.
+            // The consumer is suspended and so has no credit; the round-robin lists need no update.
             self.base.consumers.get_mut(consumer_slot).unsettled += 1;
             let unacked = Unacked::new(message, slot, consumer_slot, delivery);
             self.record_consumer_delivery(seq, unacked);
@@ -201,9 +213,10 @@ impl QueueMachine {
         }
     }
 
-    /// Takes the leased message that a receipt names from the ready ones. Returns an orphan if the
-    /// message's publish is lost. Returns `None` if the message is not leased, or if `acquired`
-    /// shows that the receipt is for an earlier delivery of it.
+    /// Takes from the ready messages the one that a session has reported as delivered by the
+    /// previous leader. Returns a placeholder without a place in the log (an *orphan*) if the
+    /// message's publish is lost. Returns `None` if that leader could not have delivered the
+    /// message early, or if `acquired` shows that the report is about an earlier delivery of it.
     fn take_leased(&mut self, seq: u64, acquired: u32) -> Option<Message> {
         let handover = self.handover.as_mut()?;
         let is_skipped = handover
@@ -224,8 +237,9 @@ impl QueueMachine {
         self.ready.remove(seq)
     }
 
-    /// Adds a message that its session has sent again, and returns its number. The leaders from
-    /// `term` on may have got the first publish, and delivered the message speculatively.
+    /// Adds a message whose publish its session has resent, and returns its number. The leaders
+    /// from `term` on may have got the first publish, and delivered the message before that publish
+    /// was committed. So the message is marked as redelivered if a consumer may have got it.
     pub(super) fn push_resent(&mut self, log_ref: LogRef, priority: Option<u8>, term: u64) -> u64 {
         let current_term = self.base.term;
         // A handover after a speculating leader finds out whether a consumer has got the message.
@@ -233,8 +247,9 @@ impl QueueMachine {
             Some(handover) if !handover.skipped.is_empty() && term < current_term => Some(handover),
             _ => None,
         };
-        // The end of that handover decides whether the message is marked as redelivered, unless it
-        // would remove the message for an earlier purge.
+        // Normally the end of that handover decides whether the message is marked as redelivered.
+        // After a purge it is marked at once, because the end of the handover would remove it with
+        // the other leased messages.
         let is_purged = handover.as_ref().is_some_and(|handover| handover.is_purged);
         let is_redelivered = term < self.doubted_term || is_purged;
         if !is_redelivered && handover.is_none() {
@@ -252,8 +267,8 @@ impl QueueMachine {
         seq
     }
 
-    /// Handles a session's answer to the handover that began in `term`: the session has sent all
-    /// its receipts, and its consumers may get messages again.
+    /// Handles a session's `Fenced` answer to the handover that began in `term`: the session has
+    /// reported all its uncommitted deliveries, so its consumers may get messages again.
     pub(super) fn accept_fence(&mut self, slot: u32, term: u64) {
         if self.receivers[slot].unfenced_term != term {
             return;
@@ -268,7 +283,10 @@ impl QueueMachine {
         }
     }
 
-    /// Ends the handover, if there is one, and does what has waited for that.
+    /// Ends the handover, if there is one. A message that the previous leader could have delivered,
+    /// and that no session has reported, stays ready or is removed by an earlier purge. It is
+    /// marked as redelivered if a consumer may have got it. Then expiry, deliveries and length
+    /// limits resume.
     pub(super) fn end_handover(&mut self, out: &mut Vec<Effect>) {
         let Some(handover) = self.handover.take() else {
             return;
@@ -278,7 +296,8 @@ impl QueueMachine {
             self.doubted_term = self.base.term;
         }
 
-        // The priority of the nearest later message with a receipt.
+        // The loop runs backwards. This is the priority of the nearest later message with a
+        // receipt.
         let mut overtaken_priority = None;
         for (&seq, &has_receipt) in handover.leased.iter().rev() {
             let priority = self.ready.priority(seq);
@@ -315,8 +334,10 @@ impl QueueMachine {
         self.enforce_limits();
     }
 
-    /// Marks the handover as purged, if there is one, and takes its leased messages without a
-    /// receipt from the ready ones. A purge must spare these, because a client may hold them.
+    /// Prepares a purge during a handover: marks the handover as purged, and takes from the ready
+    /// messages those that the previous leader may have delivered and no session has reported yet.
+    /// The purge must spare these, because a client may hold them. Returns nothing if there is no
+    /// handover.
     pub(super) fn take_leased_for_purge(&mut self) -> Vec<(u64, Message)> {
         let Some(handover) = &mut self.handover else {
             return Vec::new();

@@ -33,8 +33,9 @@ impl QueueMachine {
         }
     }
 
-    /// Marks all ready messages as redelivered. That is needed at the end of a salvage, which has
-    /// ignored deliveries and settlements. The unacked messages are marked when their sessions end.
+    /// Marks all ready messages as redelivered. That is needed at the end of a *salvage*, the
+    /// replay of the log after a lost entry, which has ignored deliveries and settlements. The
+    /// unacked messages are marked when their sessions end.
     pub(super) fn mark_ready_as_redelivered(&mut self) {
         let numbers: Vec<u64> = self.ready.messages().map(|(seq, _)| seq).collect();
         for seq in numbers {
@@ -45,8 +46,8 @@ impl QueueMachine {
         }
     }
 
-    /// Reports as lost the deliveries that a resync asks for and whose messages are gone. Does
-    /// nothing if the queue has never lost an entry.
+    /// Tells a session that asks for missed deliveries which of them it will never get, because
+    /// their messages are gone. Does nothing if the queue has never lost a log entry.
     pub(super) fn repeat_lost(&self, slot: u32, request: &queue::Resync, out: &mut Vec<Effect>) {
         if self.base.losses.entries == 0 {
             return;
@@ -76,7 +77,8 @@ impl QueueMachine {
         }
     }
 
-    /// Tells a session that the message of one of its deliveries is lost. A basic.get is repeated.
+    /// Tells a session that the message of one of its deliveries is lost. For a basic.get, tells it
+    /// to send the request again.
     fn report_lost_delivery(&self, unacked: &Unacked, out: &mut Vec<Effect>) {
         let Unacked {
             session, delivery, ..

@@ -1,9 +1,10 @@
 //! Message groups: decides which message is delivered next, if the queue has `x-message-group-by`.
 //!
-//! A message group is *eligible* if it has a ready message, and fewer unsettled ones than its
-//! concurrency allows. The eligible ones wait in a ring for each [`Rank`]. The next delivery is the
-//! first ready message of the first message group in the best ring. A message group whose rank
-//! changes goes to the end of its new ring, so equals take turns.
+//! A *message group* is the messages that have the same key. It is *eligible* if it has a ready
+//! message, and fewer unsettled ones than its concurrency allows; otherwise its ready messages are
+//! *held up*. The eligible ones wait in a *ring*, a circular list, for each [`Rank`]. The next
+//! delivery is the first ready message of the first message group in the best ring. A message group
+//! whose rank changes goes to the end of its new ring, so those with equal ranks alternate.
 //!
 //! The *members*, which are the messages in message groups, are all numbered as if they had the
 //! default priority. So their numbers are in the order of their arrival. Messages from before the
@@ -32,11 +33,13 @@ use crate::base::{Grouping, Leaving, TREE_ENTRY};
 /// The name of the message groups in errors about a snapshot.
 const SNAPSHOT_PART: &str = "message groups";
 
-/// A queue's message groups. Their slots differ between replicas, so no order may depend on them.
+/// A queue's message groups: the sets of its messages that have the same key. Each is stored under
+/// a small number, its *slot*. Slots differ between replicas, so no order may depend on them.
 #[derive(Clone, Debug)]
 pub(super) struct MessageGroups {
     settings: Grouping,
-    /// The keying of the messages that arrive now, counted from 0.
+    /// The generation of keys (*keying*) of the messages that arrive now: how often
+    /// `x-message-group-by` has changed.
     keying: u32,
     /// The message groups by slot. None is empty.
     groups: Slab<MessageGroup>,
@@ -44,38 +47,42 @@ pub(super) struct MessageGroups {
     by_key: BTreeSet<(u32, u32)>,
     /// The total length of the keys, in bytes.
     key_bytes: usize,
-    /// The members by message number.
+    /// The messages that are in a message group (the *members*), by message number.
     members: BlockMap<Member>,
-    /// `(slot, message number)` of each ready member other than the first of its message group.
+    /// `(slot, message number)` of each ready message other than the first of its message group.
     later_ready: BTreeSet<(u32, u64)>,
-    /// The number of ready members.
+    /// The number of ready messages in all message groups.
     ready_len: usize,
-    /// The slot of the first message group of each ring.
+    /// The message groups that may deliver now form a circular list (*ring*) for each rank. This
+    /// has the slot of the first message group of each ring.
     rings: BTreeMap<Rank, u32>,
 }
 
-/// The messages of one keying that have the same key.
+/// The messages that have the same key, and arrived under the same `x-message-group-by` setting.
 #[derive(Clone, Debug, Default)]
 struct MessageGroup {
     /// Empty for the messages without a key, whose concurrency is not limited.
     key: Box<str>,
+    /// The generation of the `x-message-group-by` setting under which the messages arrived.
     keying: u32,
-    /// The number of ready members.
+    /// The number of the group's messages that are ready.
     ready: u32,
-    /// The number of members that are delivered, or wait for a delayed retry.
+    /// The number of the group's messages that are delivered, or wait for a delayed retry.
     unsettled: u32,
-    /// The message number of the first ready member, if there is one.
+    /// The number of the group's first ready message, if there is one.
     first: u64,
-    /// The priority of the first ready member, if there is one.
+    /// The priority of the group's first ready message, if there is one.
     priority: u8,
-    /// The slot of the previous message group in the ring, while this one is eligible.
+    /// The slot of the previous message group in the circular list of this one's rank. Only valid
+    /// while this group may deliver.
     previous: u32,
-    /// The slot of the next message group in the ring, while this one is eligible.
+    /// The slot of the next message group in the circular list of this one's rank. Only valid while
+    /// this group may deliver.
     next: u32,
 }
 
-/// Decides which eligible message group is served first: the one with the lowest rank. That is the
-/// oldest keying, then the highest priority, then the fewest unsettled messages.
+/// Decides which message group delivers first: the one with the lowest rank. That is the oldest
+/// generation of keys (`keying`), then the highest priority, then the fewest unsettled messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     keying: u32,
@@ -101,7 +108,8 @@ pub(super) enum MemberState {
     Unsettled,
 }
 
-/// A member as a snapshot stores it. The order of the fields is part of the format.
+/// A message of a message group, as a snapshot stores it. The order of the fields is part of the
+/// format.
 #[derive(Serialize, Deserialize)]
 struct StoredMember<'a> {
     seq: u64,
@@ -109,7 +117,8 @@ struct StoredMember<'a> {
     priority: u8,
     /// The position of the message group in the snapshot, which is its slot once it is restored.
     group: u32,
-    /// The key and the keying of the message group, if this is its first member.
+    /// The key of the message group and that key's generation. Only stored with the group's first
+    /// message.
     #[serde(borrow)]
     new_group: Option<(&'a str, u32)>,
 }
@@ -152,7 +161,7 @@ impl MessageGroups {
         self.members.get(seq).is_some()
     }
 
-    /// The key of the message in a publish payload.
+    /// The key that decides the message group of the message in this publish payload.
     pub(super) fn key_of(&self, payload: &[u8]) -> Box<str> {
         self.settings.by.key(payload)
     }
@@ -190,7 +199,8 @@ impl MessageGroups {
         self.update_ring(slot, old_rank);
     }
 
-    /// Records that an unsettled message is ready again. Ignores a message that is no member.
+    /// Records that an unsettled message is ready again. Ignores a message that is in no message
+    /// group.
     pub(super) fn mark_ready(&mut self, seq: u64) {
         let Some(&member) = self.members.get(seq) else {
             return;
@@ -201,7 +211,7 @@ impl MessageGroups {
         self.update_ring(member.slot, old_rank);
     }
 
-    /// Records that a ready message is delivered. Ignores a message that is no member.
+    /// Records that a ready message is delivered. Ignores a message that is in no message group.
     pub(super) fn mark_unsettled(&mut self, seq: u64) {
         let Some(&Member { slot, .. }) = self.members.get(seq) else {
             return;
@@ -213,7 +223,7 @@ impl MessageGroups {
     }
 
     /// Removes a message that leaves the queue from the given state, and its message group if that
-    /// is empty then. Ignores a message that is no member.
+    /// is empty then. Ignores a message that is in no message group.
     pub(super) fn remove(&mut self, seq: u64, state: MemberState) {
         let Some(Member { slot, .. }) = self.members.remove(seq) else {
             return;
@@ -254,8 +264,8 @@ impl MessageGroups {
         copy
     }
 
-    /// Changes the settings. Message groups that become eligible join their rings in the order of
-    /// their first messages.
+    /// Changes the settings of the message groups. Groups that a higher concurrency unblocks line
+    /// up for delivery in the order of their first messages.
     pub(super) fn configure(&mut self, settings: Grouping) {
         if settings.by != self.settings.by {
             self.keying += 1;
@@ -280,8 +290,8 @@ impl MessageGroups {
         }
     }
 
-    /// Whether a message's delivery depends on no settlement: it is no member, or the first of an
-    /// *idle* message group, which has no unsettled message.
+    /// Whether a message can be delivered without waiting for any settlement: it is in no message
+    /// group, or is the first of a message group that has no unsettled message.
     pub(super) fn is_independent(&self, seq: u64) -> bool {
         let group = self.group_of(seq);
         group.is_none_or(|group| group.unsettled == 0 && group.first == seq)
@@ -296,11 +306,13 @@ impl MessageGroups {
             .map(|slot| self.groups[slot].first)
     }
 
-    /// The number of the member to deliver next; `None` if all ready members are held up.
-    /// `oldest_ready` returns the number of the oldest ready member.
+    /// The number of the message that the message groups deliver next; `None` if all their ready
+    /// messages are blocked. `oldest_ready` returns the number of the oldest ready message in any
+    /// message group.
     fn next_member(&self, oldest_ready: impl FnOnce() -> Option<u64>) -> Option<u64> {
         let (rank, &slot) = self.rings.first_key_value()?;
-        // A keying waits until the older ones have no ready message, even one that is held up.
+        // A newer generation of keys waits until the older ones have no ready message, not even a
+        // blocked one.
         if rank.keying > 0 {
             let oldest = self.group_of(oldest_ready()?)?;
             if oldest.keying != rank.keying {
@@ -310,7 +322,7 @@ impl MessageGroups {
         Some(self.groups[slot].first)
     }
 
-    /// The message group of the message with this number; `None` if the message is no member.
+    /// The message group of the message with this number; `None` if the message is in none.
     fn group_of(&self, seq: u64) -> Option<&MessageGroup> {
         let member = self.members.get(seq)?;
         Some(&self.groups[member.slot])
@@ -322,7 +334,8 @@ impl MessageGroups {
         is_unlimited || group.unsettled < self.settings.concurrency
     }
 
-    /// The slots of the message groups with this key: one for each keying at most.
+    /// The slots of the message groups with this key: at most one for each generation of the
+    /// `x-message-group-by` setting.
     fn slots_with_key(&self, key: &str) -> impl Iterator<Item = u32> {
         let hash = hash_key(key);
         self.by_key
@@ -331,13 +344,13 @@ impl MessageGroups {
             .filter(move |slot| *self.groups[*slot].key == *key)
     }
 
-    /// The slot of the message group with this key and keying.
+    /// The slot of the message group with this key, in this generation of keys.
     fn find_group(&self, key: &str, keying: u32) -> Option<u32> {
         self.slots_with_key(key)
             .find(|slot| self.groups[*slot].keying == keying)
     }
 
-    /// Adds a message group without members, and returns its slot.
+    /// Adds an empty message group, and returns its slot.
     fn insert_group(&mut self, key: Box<str>, keying: u32) -> u32 {
         let hash = hash_key(&key);
         self.key_bytes += key.len();
@@ -350,7 +363,8 @@ impl MessageGroups {
         slot
     }
 
-    /// Adds a member to its message group. Does not update the rings.
+    /// Adds a message to its message group. Does not update the delivery order of the groups
+    /// (`rings`).
     fn add_member(&mut self, seq: u64, member: Member, state: MemberState) {
         self.members.insert(seq, member);
         match state {
@@ -359,7 +373,8 @@ impl MessageGroups {
         }
     }
 
-    /// Adds a member to the ready ones of its message group. Does not update the rings.
+    /// Adds a message to the ready ones of its message group. Does not update the delivery order of
+    /// the groups (`rings`).
     fn add_ready(&mut self, seq: u64, member: Member) {
         let group = &mut self.groups[member.slot];
         // The lower of the two numbers is the first member; the higher one is a later member.
@@ -374,8 +389,8 @@ impl MessageGroups {
         self.ready_len += 1;
     }
 
-    /// Removes a member from the ready ones of the message group in `slot`. Does not update the
-    /// rings.
+    /// Removes a message from the ready ones of the message group in `slot`. Does not update the
+    /// delivery order of the groups (`rings`).
     fn remove_ready(&mut self, seq: u64, slot: u32) {
         let group = &mut self.groups[slot];
         group.ready -= 1;
@@ -394,7 +409,7 @@ impl MessageGroups {
         }
     }
 
-    /// The numbers of a message group's ready members, ascending.
+    /// The numbers of a message group's ready messages, ascending.
     fn ready_members(&self, slot: u32) -> impl Iterator<Item = u64> {
         let group = &self.groups[slot];
         let first = (group.ready > 0).then_some(group.first);
@@ -402,7 +417,8 @@ impl MessageGroups {
         first.into_iter().chain(later.map(|(_, seq)| *seq))
     }
 
-    /// The rank of the message group in `slot`; `None` if it is not eligible.
+    /// The rank of the message group in `slot`; `None` if it cannot deliver, because it has no
+    /// ready message or is at its concurrency limit.
     fn rank(&self, slot: u32) -> Option<Rank> {
         let group = &self.groups[slot];
         if group.ready == 0 || !self.is_below_limit(group) {
@@ -415,8 +431,8 @@ impl MessageGroups {
         })
     }
 
-    /// Moves a message group that has changed to the end of its new ring. If it still has
-    /// `old_rank`, it keeps its position.
+    /// Updates a changed message group's place in the delivery order: moves it to the end of the
+    /// circular list for its new rank. If it still has `old_rank`, it keeps its position.
     fn update_ring(&mut self, slot: u32, old_rank: Option<Rank>) {
         if self.rank(slot) == old_rank {
             return;
@@ -427,7 +443,8 @@ impl MessageGroups {
         self.join_ring(slot);
     }
 
-    /// Puts a message group at the end of its ring, if it is eligible.
+    /// Puts a message group at the end of the circular list for its rank, if it may deliver a
+    /// message now.
     fn join_ring(&mut self, slot: u32) {
         let Some(rank) = self.rank(slot) else { return };
         let first = *self.rings.entry(rank).or_insert(slot);
@@ -440,7 +457,8 @@ impl MessageGroups {
         self.link(slot, first);
     }
 
-    /// Takes a message group out of the ring for `rank`, and removes the ring if it is empty then.
+    /// Takes a message group out of the circular list for `rank`, and removes the list if it is
+    /// empty then.
     fn leave_ring(&mut self, slot: u32, rank: Rank) {
         let MessageGroup { previous, next, .. } = self.groups[slot];
         self.link(previous, next);
@@ -454,13 +472,13 @@ impl MessageGroups {
         }
     }
 
-    /// Makes the message groups in these two slots neighbours in a ring.
+    /// Makes the message groups in these two slots neighbours in a circular list.
     fn link(&mut self, previous: u32, next: u32) {
         self.groups[previous].next = next;
         self.groups[next].previous = previous;
     }
 
-    /// The slots of a ring's message groups, once around from the slot `first`.
+    /// The slots of the message groups in one circular list, once around from the slot `first`.
     fn ring(&self, first: u32) -> impl Iterator<Item = u32> {
         std::iter::successors(Some(first), move |&slot| {
             let next = self.groups[slot].next;
@@ -468,12 +486,13 @@ impl MessageGroups {
         })
     }
 
-    /// The slots of the eligible message groups, the best ranked first.
+    /// The slots of the message groups that may deliver a message now, the best ranked first.
     fn eligible(&self) -> impl Iterator<Item = u32> {
         self.rings.values().flat_map(|first| self.ring(*first))
     }
 
-    /// Writes the members to a snapshot, and then the order of the eligible message groups.
+    /// Writes the message groups to a snapshot: their messages, and then the order in which the
+    /// groups deliver.
     pub(super) fn write(&self, out: &mut Writer) {
         out.put(self.keying);
 
@@ -507,7 +526,7 @@ impl MessageGroups {
     }
 
     /// Reads what [`MessageGroups::write`] has written. `state_of` returns the state of the message
-    /// with a number, or `None` if no member can have that number.
+    /// with a number, or `None` if no message in a message group can have that number.
     pub(super) fn read(
         settings: Grouping,
         input: &mut Reader<'_>,
@@ -520,8 +539,8 @@ impl MessageGroups {
         Ok(groups)
     }
 
-    /// Reads the members and their message groups. The message numbers must ascend, and the keyings
-    /// must not descend.
+    /// Reads the message groups and their messages from a snapshot. The message numbers must
+    /// ascend, and the generations of their keys must not descend.
     fn read_members(
         &mut self,
         input: &mut Reader<'_>,
@@ -553,7 +572,8 @@ impl MessageGroups {
         Ok(())
     }
 
-    /// Reads the order of the eligible message groups. Each must be listed exactly once.
+    /// Reads from a snapshot the order in which the message groups deliver. Each group that may
+    /// deliver must be listed exactly once.
     fn read_rings(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         // Whether each message group is eligible and has not been listed yet, by slot.
         let mut is_expected: Vec<bool> = self
@@ -577,7 +597,8 @@ impl QueueMachine {
         self.attribute_index.message_groups.as_deref()
     }
 
-    /// Whether a message is ready that its message group does not hold up.
+    /// Whether a message can be delivered now: it is ready, and is not blocked by its message
+    /// group.
     #[inline]
     pub(super) fn has_next(&self) -> bool {
         let Some(groups) = self.message_groups() else {
@@ -609,8 +630,9 @@ impl QueueMachine {
         if self.ready.len() == groups.ready_len {
             return None;
         }
-        // Members are numbered with the default priority, after its other messages. If a member is
-        // first there, only the other priorities have messages that are in no message group.
+        // Messages in message groups are numbered with the default priority, after the ungrouped
+        // messages of that priority. So if a grouped message is first there, only the other
+        // priorities have ungrouped messages.
         let is_member_first = self
             .ready
             .first_sparse()
@@ -646,8 +668,9 @@ impl QueueMachine {
         !waits_for_older_keying && is_below_limit
     }
 
-    /// Removes ready and delayed messages with this key, as many as one log entry may. Spares those
-    /// that the previous leader may have delivered early.
+    /// Removes the ready and delayed messages of the message groups with this key, up to the limit
+    /// for one log entry. Spares those that the previous leader may have delivered before the
+    /// commit.
     pub(super) fn purge_message_group(&mut self, key: &str) {
         self.expire_all();
         let leased = self.handover.as_ref().map(|handover| &handover.leased);
@@ -664,8 +687,8 @@ impl QueueMachine {
         }
     }
 
-    /// The numbers of the messages with this key that no client holds: the ready ones, oldest
-    /// keying first, and then the delayed ones.
+    /// The numbers of the messages with this message group key that no client holds: the ready
+    /// ones, oldest generation of keys first, and then the delayed ones.
     pub(super) fn waiting_with(&self, key: &str) -> impl Iterator<Item = u64> {
         self.message_groups().into_iter().flat_map(move |groups| {
             let mut slots: Vec<u32> = groups.slots_with_key(key).collect();

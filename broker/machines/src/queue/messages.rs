@@ -1,5 +1,7 @@
 //! Delivers ready messages, and settles the delivered ones: removes, dead-letters, delays or
 //! requeues them.
+//!
+//! An *orphan* is an unacked message whose publish was lost with a leader: see `handover.rs`.
 
 use warren_model::amqp10::message::merge_annotations;
 use warren_proto::queue::Modify;
@@ -12,10 +14,11 @@ use super::{QueueMachine, Unacked};
 use crate::base::modified::merge_within_limits;
 use crate::base::{Base, Effect, Leaving, LogRef, Modified, Reason};
 
-/// The memory for the annotations of all messages of a queue. Beyond it, messages are settled
-/// without new annotations.
+/// The most memory for the annotations that consumers add to the messages of one queue, in bytes.
+/// Beyond it, messages are settled without new annotations.
 const ANNOTATION_BYTES_MAX: usize = 16 << 20;
-/// The longest delay: ten years, like the longest TTL.
+/// The longest delay that a consumer can request for a requeued message: ten years, like the
+/// longest TTL.
 const DELAY_MS_MAX: u64 = 315_360_000_000;
 
 /// How unacked messages are to be settled.
@@ -28,7 +31,7 @@ struct Settlement {
 }
 
 impl Settlement {
-    /// A settlement without a delay of its own.
+    /// A settlement that requests no redelivery time, so that only the queue's retry delay applies.
     #[inline]
     fn new(outcome: Outcome) -> Self {
         Self {
@@ -58,6 +61,7 @@ impl Destinations<'_> {
     /// says whether its session, and not the client, has settled it.
     #[inline]
     fn settle(&mut self, seq: u64, unacked: Unacked, settlement: Settlement, no_ack: bool) {
+        // An orphan is not in the log, so it cannot be requeued: every outcome removes it.
         if unacked.is_orphan() {
             self.remove_acknowledged(seq, Leaving::Untracked(1));
             return;
@@ -176,7 +180,7 @@ impl QueueMachine {
             outcome: Outcome::modified(modify.is_failed, modify.is_undeliverable),
             until_ms: requested_ms.min(self.base.now_ms.saturating_add(DELAY_MS_MAX)),
         };
-        // This removes repeated keys once, and not for each message.
+        // Merging into an empty map removes repeated keys once, and not for each message.
         let annotations = merge_annotations(&[], &modify.annotations);
 
         for &seq in &modify.messages {
@@ -243,8 +247,8 @@ impl QueueMachine {
         });
     }
 
-    /// Delivers ready messages to consumers with credit. If messages remain, tells consumers that
-    /// could get more with a larger allowance.
+    /// Delivers ready messages to consumers with credit. If messages remain, notifies the consumers
+    /// that could get more with a larger share of their channel's prefetch limit.
     #[inline]
     pub(super) fn deliver_ready(&mut self, out: &mut Vec<Effect>) {
         if self.has_expired_left() || self.handover.is_some() {
@@ -275,8 +279,9 @@ impl QueueMachine {
                 return;
             }
 
-            // Message groups hold up all ready messages. An operator's mover gets them anyway;
-            // otherwise no single message could be picked out.
+            // Message groups block all ready messages. A mover, the consumer with which an operator
+            // moves messages, gets them anyway; otherwise the operator could not pick out a single
+            // message.
             let Some(rotation) = self.base.consumers.bring_mover_forward() else {
                 return;
             };
@@ -285,7 +290,8 @@ impl QueueMachine {
         }
     }
 
-    /// Delivers a message that was taken from the ready ones to the first consumer of a rotation.
+    /// Delivers a message that was taken from the ready ones to the first consumer of the
+    /// round-robin list at the position `rotation`.
     #[inline]
     fn deliver_in_rotation(
         &mut self,
@@ -303,8 +309,9 @@ impl QueueMachine {
         self.record_consumer_delivery(seq, unacked);
     }
 
-    /// Makes a message unacked that was taken from the ready ones for a consumer, and starts its
-    /// acknowledgement timeout. The consumer must have counted the delivery already.
+    /// Records a delivery to a consumer: makes the message unacked, and starts its acknowledgement
+    /// timeout. The caller must have taken the message from the ready ones, and counted the
+    /// delivery in the `Consumer`.
     #[inline]
     pub(super) fn record_consumer_delivery(&mut self, seq: u64, mut unacked: Unacked) {
         let attach = &self.base.consumers.get(unacked.consumer).attach;
@@ -373,16 +380,16 @@ impl QueueMachine {
             .expect("the message is ready or delayed")
     }
 
-    /// The unacked messages that are in the log, which are all but the orphans, ascending by
-    /// number.
+    /// The unacked messages that are in the log, ascending by number. Leaves out those whose
+    /// publishes were lost with a leader (*orphans*).
     pub(super) fn stored_unacked(&self) -> impl Iterator<Item = (u64, &Unacked)> {
         self.unacked
             .iter()
             .filter(|(_, unacked)| !unacked.is_orphan())
     }
 
-    /// The numbers and the places in the log of the ready, unacked and delayed messages, without
-    /// the orphans.
+    /// The numbers and the places in the log of the ready, unacked and delayed messages. Leaves out
+    /// unacked messages whose publishes were lost with a leader.
     pub(super) fn stored_messages(&self) -> impl Iterator<Item = (u64, LogRef)> {
         let unacked = self
             .stored_unacked()

@@ -20,6 +20,9 @@
 //!
 //! Any other delivery waits until these conditions hold or until it is committed, and the later
 //! ones wait behind it.
+//!
+//! The *lease* is a record in the log that says how many of the first ready messages the leader may
+//! deliver early, and whether it may speculate.
 
 use std::collections::VecDeque;
 
@@ -33,34 +36,39 @@ use super::handover::LEASE_MAX;
 use crate::base::entries::apply_batches;
 use crate::base::{Effect, Kind, LogEntry, LogRef, MessageMachine as _, Rules as _};
 
-/// A leader sends early deliveries only for this long after a commit or a confirmation has shown
-/// that it leads. It is half of the usual silence after which the other nodes elect a new leader,
-/// so one that was frozen or cut off has stopped by then.
+/// A leader sends uncommitted deliveries only for this long after a commit or a majority's
+/// confirmation has shown that it leads. This is half of the usual time without contact after which
+/// the other nodes elect a new leader, so a leader that was frozen or cut off has stopped by then.
 const LEADERSHIP_VALID_MS: u64 = 500;
 
-/// An early delivery or its reply, with the publish payload if the delivery is speculative: the log
-/// does not have that payload yet.
+/// A delivery that is sent before it is committed, or the reply that belongs to it. It comes with
+/// the publish payload if even the publish is uncommitted, because the log does not have that
+/// payload yet.
 pub type Early = (Effect, Option<Bytes>);
 
-/// A delivery of the preview that is not committed yet.
+/// A delivery that the leader's preview machine has made, and that is not committed yet.
 #[derive(Debug)]
 struct Uncommitted {
     effect: Effect,
-    /// The publish payload, if the delivery may be speculative.
+    /// The publish payload, if the message may be sent before its publish is committed.
     payload: Option<Bytes>,
     /// Whether the message's publish is in the same entry as this delivery.
     is_immediate: bool,
-    /// Whether the delivery still has to be added to the [`Demand`].
+    /// Whether this delivery still has to be counted in the [`Demand`], from which the lease is
+    /// sized.
     is_uncounted: bool,
-    /// The preview's [`QueueMachine::taken_total`] after this delivery, or more.
+    /// An upper bound for the preview's [`QueueMachine::taken_total`] after this delivery. It shows
+    /// how far from the head of the committed queue the message is.
     taken_total: u64,
     /// How many messages were still ready, for the reply to a basic.get.
     ready: u64,
-    /// The version of the settings, which decide the order of deliveries.
+    /// The version of the queue's settings when the delivery was made. The settings decide the
+    /// order of deliveries.
     config_version: u64,
 }
 
-/// An uncommitted batch whose session allows speculation.
+/// An uncommitted batch of commands whose session allows its messages to be delivered before they
+/// are committed.
 #[derive(Debug)]
 struct SpeculativeBatch {
     /// The index of the batch's entry.
@@ -105,17 +113,21 @@ impl DeliveryIdentity {
     }
 }
 
-/// A copy of a queue's machine that runs ahead of the commit. Valid for one term.
+/// The leader's copy of a queue's state machine, which applies commands as soon as they are
+/// proposed. It predicts the deliveries, so that the leader can send them before the commit. Valid
+/// for one term.
 #[derive(Debug)]
 pub struct Preview {
     machine: QueueMachine,
     /// The index of the entry that is being applied.
     index: u64,
-    /// The length of that entry so far, in bytes.
+    /// The length so far of the log entry that is being applied, in bytes.
     entry_len: usize,
-    /// The uncommitted batches that allow speculation, in the order of the log.
+    /// The uncommitted batches whose messages may be delivered before the commit, in the order of
+    /// the log.
     batches: VecDeque<SpeculativeBatch>,
-    /// The group's time when the latest confirmation of this leader was requested.
+    /// The Raft group's time at which the leader asked for the latest confirmation that a majority
+    /// has given of its leadership.
     confirmed_ms: u64,
     /// A buffer for the effects of `machine`.
     effects: Vec<Effect>,
@@ -123,15 +135,16 @@ pub struct Preview {
     uncommitted: VecDeque<Uncommitted>,
     /// How many deliveries at the front of `uncommitted` were sent.
     sent: usize,
-    /// The lease that the leader has last proposed. While that change is not committed, the leader
-    /// proposes no other, except to end the lease.
+    /// The lease (permission for uncommitted deliveries) that the leader has last proposed. While
+    /// that change is not committed, the leader proposes no other, except to end the lease.
     lease: queue::Lease,
     demand: Demand,
 }
 
-/// How large a lease the deliveries have needed since the lease was last sized. The mean counts and
-/// not the peak: after a crash all leased messages may be marked as redelivered, which is worse
-/// than a wait for one unusually slow commit.
+/// Statistics for sizing the *lease*, which is the number of messages that the leader may deliver
+/// before the commit. They show how large a lease the deliveries have needed since it was last
+/// sized. The mean counts and not the peak: after a crash all leased messages may be marked as
+/// redelivered, which is worse than a wait for one unusually slow commit.
 #[derive(Debug, Default)]
 struct Demand {
     deliveries: u64,
@@ -140,7 +153,8 @@ struct Demand {
 }
 
 impl Demand {
-    /// The mean lease size multiplied by `factor`, rounded up, and at most [`LEASE_MAX`].
+    /// The mean lease size that the deliveries have needed, multiplied by `factor`, rounded up, and
+    /// at most [`LEASE_MAX`].
     fn mean_times(&self, factor: u64) -> u32 {
         let messages = (self.sum * factor).div_ceil(self.deliveries.max(1));
         messages.min(LEASE_MAX.into()) as u32
@@ -170,8 +184,8 @@ impl Preview {
     /// Starts the next entry, and applies its first batches. The entry's index need only be higher
     /// than the previous one.
     ///
-    /// The machine treats an entry that has nothing but a tick specially, so such an entry must be
-    /// passed here as a whole.
+    /// The machine treats an entry that has nothing but a `Tick` command specially, so such an
+    /// entry must be passed here as a whole.
     pub fn open_entry(&mut self, meta: &Meta, batches: &Bytes) {
         // Finish the previous entry. Backups and freed entries only concern the committed machine.
         self.machine.base.live_entries.close();
@@ -185,11 +199,13 @@ impl Preview {
         self.add(batches);
     }
 
-    /// Applies more batches of the current entry, and records the deliveries that they cause.
+    /// Applies more command batches of the current log entry to the preview, and records the
+    /// deliveries that they cause.
     pub fn add(&mut self, batches: &Bytes) {
         let decoded = record::batches(batches).at(self.entry_len);
         self.entry_len += batches.len();
 
+        // Keep the batches whose messages may be delivered before the log has them.
         if self.machine.lease.speculates && self.machine.allows_speculation() {
             let term = self.machine.base.term;
             for batch in decoded.clone().flatten() {
@@ -231,7 +247,8 @@ impl Preview {
         self.effects = effects;
     }
 
-    /// The uncommitted publish payload at `log_ref`, if its batch and the queue allow speculation.
+    /// The uncommitted publish payload at `log_ref`, if its batch and the queue allow the message
+    /// to be delivered before its publish is committed.
     fn speculative_payload(&self, log_ref: LogRef) -> Option<Bytes> {
         let offset = log_ref.offset as usize;
         let after = self
@@ -257,18 +274,18 @@ impl Preview {
         }
     }
 
-    /// Records that a majority has confirmed this leader, which had asked for that at the group's
-    /// time `time_ms`.
+    /// Records that a majority has confirmed that this replica still leads. `time_ms` is the Raft
+    /// group's time at which the leader asked.
     pub fn confirm(&mut self, time_ms: u64) {
         self.confirmed_ms = time_ms;
     }
 
-    /// Appends the deliveries that may be sent now. Returns whether the leader should ask a
-    /// majority to confirm that it still leads.
+    /// Appends to `out` the uncommitted deliveries that may be sent now, and counts them as sent.
+    /// Returns whether the leader should ask a majority to confirm that it still leads.
     ///
-    /// `time_ms` is the group's time. `has_room` is false while deliveries would have to wait in
-    /// memory; then none is speculative. Every effect of `committed` must have been passed to
-    /// [`Preview::was_sent`].
+    /// `time_ms` is the Raft group's time. `has_room` is false while deliveries would have to wait
+    /// in memory; then no message is sent whose publish is uncommitted. Every effect of `committed`
+    /// must have been passed to [`Preview::was_sent`].
     pub fn release(
         &mut self,
         committed: &QueueMachine,
@@ -291,6 +308,7 @@ impl Preview {
                 break;
             }
 
+            // The size of the lease that covers this message.
             let needed_len = if next.is_immediate {
                 0
             } else {
@@ -315,8 +333,8 @@ impl Preview {
         is_lease_used && leadership_age_ms >= LEADERSHIP_VALID_MS / 2
     }
 
-    /// Whether the lease has room for all deliveries that are not sent yet, and none of them needs
-    /// a commit for another reason.
+    /// Whether all unsent deliveries of the preview could be sent before the commit: the committed
+    /// lease covers their messages, and none needs a commit for another reason.
     pub fn has_lease_left(&self, committed: &QueueMachine) -> bool {
         self.uncommitted.range(self.sent..).all(|next| {
             let needed_len = next.taken_total - committed.taken_total();
@@ -329,7 +347,8 @@ impl Preview {
         self.machine.backlog()
     }
 
-    /// Appends the early deliveries to a session that are not committed yet, for a resync.
+    /// Appends again the deliveries that were sent to `session` and are not committed yet, because
+    /// the session may have missed them.
     pub fn repeat(&self, committed: &QueueMachine, session: SessionId, out: &mut Vec<Early>) {
         for sent in self.uncommitted.iter().take(self.sent) {
             if sent.effect.session() == Some(session)
@@ -340,8 +359,8 @@ impl Preview {
         }
     }
 
-    /// Answers a read from the state after the uncommitted commands. Returns `None` if the count
-    /// could include an uncommitted message, and in the cases that
+    /// Answers a session's request for counts from the state after the uncommitted commands.
+    /// Returns `None` if the count could include an uncommitted message, and in the cases that
     /// [`MessageMachine::read`](crate::base::MessageMachine::read) names.
     pub fn read(
         &self,
@@ -360,12 +379,13 @@ impl Preview {
     }
 
     /// Matches an effect of the committed machine with the preview's deliveries. Returns whether it
-    /// is a delivery that was sent early. Must be called for each effect, in order.
+    /// is a delivery that was already sent before the commit. Must be called for each effect, in
+    /// order.
     ///
     /// # Panics
     ///
-    /// If the preview has made another delivery. The replica then starts again, and a handover
-    /// finds the holders.
+    /// If the preview has predicted a different delivery. The replica then restarts, and a handover
+    /// finds out who holds the messages.
     pub fn was_sent(&mut self, effect: &Effect) -> bool {
         let Some(committed) = DeliveryIdentity::from_effect(effect) else {
             return false;
@@ -385,8 +405,9 @@ impl Preview {
         true
     }
 
-    /// Returns a larger lease to propose, if more than half of the present one was needed, or the
-    /// queue should speculate.
+    /// Returns a larger lease for the leader to propose; the lease says how many messages it may
+    /// deliver before the commit. It grows if deliveries have needed more than half of it, or if
+    /// the queue should begin to deliver uncommitted publishes.
     pub fn grow_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
         // The first few deliveries say too little. Wait until they have needed as much in sum as
         // the deliveries of one whole lease would.
@@ -399,8 +420,9 @@ impl Preview {
         }
     }
 
-    /// Returns a smaller lease to propose, if at most a quarter of the present one was needed since
-    /// the previous call.
+    /// Returns a smaller lease for the leader to propose; the lease says how many messages it may
+    /// deliver before the commit. It shrinks if deliveries have needed at most a quarter of it
+    /// since the previous call.
     pub fn shrink_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
         let is_too_large = self.demand.mean_times(4) <= self.lease.messages;
         let lease = if is_too_large {
@@ -412,8 +434,9 @@ impl Preview {
         lease
     }
 
-    /// Returns a lease of three times the mean demand to propose, which is still large enough when
-    /// the change is committed. Returns `None` if that is no change, or no change is possible now.
+    /// Returns a new lease for the leader to propose: three times the mean size that deliveries
+    /// have needed, so that it is still large enough when the change is committed. Returns `None`
+    /// if that is no change, or no change is possible now.
     fn resize_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
         let has_pending_change = self.lease != committed.lease;
         if has_pending_change || committed.handover.is_some() {
@@ -436,8 +459,9 @@ impl Preview {
         Some(lease)
     }
 
-    /// Returns the empty lease to propose, after which the next leader needs no handover. Returns
-    /// `None` if the committed machine has no lease, or its end is proposed already.
+    /// Returns the empty lease for the leader to propose. It forbids deliveries before the commit,
+    /// so the next leader need not search for their holders. Returns `None` if the committed
+    /// machine has no lease, or its end is proposed already.
     pub fn end_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
         // This need not wait for a pending change: the committed lease is not empty, so it cannot
         // be mistaken for the commit of this one.
@@ -449,8 +473,8 @@ impl Preview {
         Some(empty)
     }
 
-    /// Whether no ready message is leased and all early deliveries are committed, so that the
-    /// preview may be dropped.
+    /// Whether the preview may be dropped: the lease covers no ready message, no change of the
+    /// lease is pending, and all deliveries that were sent ahead are committed.
     pub fn is_unused(&self, committed: &QueueMachine) -> bool {
         self.lease == committed.lease && self.lease.messages == 0 && self.sent == 0
     }
@@ -462,9 +486,9 @@ impl Preview {
 }
 
 impl Uncommitted {
-    /// Turns this delivery into an early one, if the next leader could find out about it from the
-    /// committed machine. The module's documentation lists the conditions; the caller checks the
-    /// lease.
+    /// Builds the effect with which this delivery is sent before its commit. Returns `None` if the
+    /// next leader could not find out about it from the committed machine. The module's
+    /// documentation lists the conditions; the caller checks the lease.
     fn to_early(&self, committed: &QueueMachine) -> Option<Early> {
         let mut delivery = self.effect.clone();
         let Effect::Deliver {
@@ -487,8 +511,8 @@ impl Uncommitted {
         }
         *is_early = true;
 
-        // If the publish is not committed, the delivery is speculative. The next leader would skip
-        // the message's number.
+        // If the publish is not committed, the delivery is speculative. That is only allowed for a
+        // message number that the next leader would skip.
         if committed.ready.is_unused_within(*seq, LEASE_MAX) {
             let attach = committed.base.attached(*session, *consumer)?;
             if *acquired > 0 || !attach.speculates {
@@ -498,7 +522,7 @@ impl Uncommitted {
             return Some((delivery, Some(payload)));
         }
 
-        // Another delivery count means that a requeue is not committed.
+        // If the delivery counts differ, a requeue of the message is not committed yet.
         let message = committed.ready.get(*seq)?;
         if message.acquired != *acquired || !committed.knows_receiver(*session, *consumer) {
             return None;
@@ -510,8 +534,8 @@ impl Uncommitted {
 }
 
 impl QueueMachine {
-    /// Whether a handover would ask this session, and the session has this consumer. `consumer` is
-    /// 0 for a basic.get.
+    /// Whether a new leader would ask this session for its uncommitted deliveries, and the session
+    /// has this consumer. `consumer` is 0 for a basic.get.
     fn knows_receiver(&self, session: SessionId, consumer: u32) -> bool {
         let Some(&slot) = self.base.session_slots.get(&session) else {
             return false;
@@ -548,9 +572,10 @@ impl QueueMachine {
             && self.base.recent_keys.is_empty()
     }
 
-    /// Whether this is a classic queue with a waiting consumer, and its lease does not allow
-    /// speculation yet. That part of a lease lasts for the term, so that even a lone message leaves
-    /// at once.
+    /// Whether the leader should propose a lease that lets it deliver messages before their
+    /// publishes are committed (*speculate*). That is so for a classic queue with a waiting
+    /// consumer, whose settings allow it and whose lease does not yet. The permission lasts for the
+    /// term, so that even a lone message leaves at once.
     #[inline]
     pub fn should_speculate(&self) -> bool {
         !self.lease.speculates
@@ -559,7 +584,8 @@ impl QueueMachine {
             && self.handover.is_none()
     }
 
-    /// Whether a preview could deliver the next published message at once.
+    /// Whether the leader could deliver the next published message at once, before its publish is
+    /// committed.
     #[inline]
     pub fn may_speculate(&self) -> bool {
         self.lease.speculates
@@ -569,8 +595,8 @@ impl QueueMachine {
     }
 }
 
-/// Appends an early delivery and, if it answers a basic.get, the reply that belongs to it. `ready`
-/// is the number of messages that this reply reports.
+/// Appends an uncommitted delivery to `out` and, if it answers a basic.get, the reply that belongs
+/// to it. `ready` is the number of messages that this reply reports.
 fn push_with_reply(delivery: Effect, payload: Option<Bytes>, ready: u64, out: &mut Vec<Early>) {
     let identity = DeliveryIdentity::from_effect(&delivery);
     out.push((delivery, payload));

@@ -1,8 +1,9 @@
 //! Accepts or refuses a published message, and adds it to the ready messages.
 //!
 //! A message passes these checks in order: a repeat from another queue, a duplicate key, the need
-//! for a consumer, too many dead letters, and the length limits. A salvage makes only the first
-//! check: settled messages are still in the queue then, and must not keep out a confirmed one.
+//! for a consumer, too many dead letters, and the length limits. A *salvage*, the replay of the log
+//! after a lost entry, makes only the first check. It ignores settlements, so settled messages are
+//! still in the queue, and they must not keep out a message that was confirmed.
 
 use warren_model::message::{self, deduplication_key};
 use warren_proto::record::{Origin, Speculation, Stored};
@@ -14,21 +15,24 @@ use super::message_groups::MemberState;
 use super::ready::Message;
 use crate::base::{Arguments, Arrival, Kind, Overflow, Reason, Verdict};
 
-/// The number of messages by which the dead letters of a protocol's store may exceed a length
-/// limit. Their publishers cannot be refused any more. If they waited in the store, later ones
-/// would pass them, and the store's next leader would route them anew.
+/// The number of messages by which dead letters from a protocol's store, such as MQTT's, may exceed
+/// this queue's length limit. Their publishers cannot be refused any more. If these dead letters
+/// waited in the store, later ones would pass them, and the store's next leader would route them
+/// anew.
 const STORE_OVERSHOOT_LEN: u64 = 4_096;
-/// The bytes by which the dead letters of a protocol's store may exceed `x-max-length-bytes`.
+/// The bytes by which dead letters from a protocol's store, such as MQTT's, may exceed this queue's
+/// `x-max-length-bytes`.
 const STORE_OVERSHOOT_BYTES: u64 = 64 << 20;
 
-/// What a bridge has noted on a message. All fields are false for other messages.
+/// The flags that a shovel or a federation link (a *bridge*) has set on a message. All are false
+/// for other messages.
 #[derive(Clone, Copy, Default)]
 struct BridgeFlags {
     /// The message must be refused if the queue has no consumer.
     needs_consumer: bool,
-    /// The bridge has sent the message before, and it was refused.
+    /// The shovel or federation link has sent the message before, and it was refused.
     is_retry: bool,
-    /// A migration brings the message from another broker.
+    /// The message is being migrated from another broker.
     is_migrated: bool,
 }
 
@@ -76,6 +80,8 @@ impl QueueMachine {
         } else {
             self.unique_key(arrival)
         };
+        // Another message in the queue has the same de-duplication key, so this one is dropped and
+        // confirmed. If that other message may in fact be gone, this one is refused instead.
         if key > 0 && self.attribute_index.has_key(key) {
             if !self.may_have_stale_keys() {
                 self.base
@@ -102,9 +108,9 @@ impl QueueMachine {
         let group_key = self
             .message_groups()
             .map(|groups| groups.key_of(arrival.payload));
-        // The old broker has confirmed a migrated message, perhaps beyond the limit. So a queue
-        // that refuses when it is full accepts it. A queue that drops its head refuses it, because
-        // it must not push another message out.
+        // `may_refuse` is inverted for a migrated message, which the old broker has confirmed,
+        // perhaps beyond the limit. A queue that refuses when it is full accepts it. A queue that
+        // drops its head refuses it, because it must not push another message out.
         let may_refuse = self.base.config.settings.refuses_when_full() != flags.is_migrated;
         if !is_salvage
             && may_refuse
@@ -132,8 +138,9 @@ impl QueueMachine {
         Verdict::Refused
     }
 
-    /// Whether a de-duplication key may belong to a message that has expired or was purged, and
-    /// only stays until the end of a handover.
+    /// Whether a de-duplication key may belong to a message that has expired or was purged. Such a
+    /// message stays in the queue while a new leader finds out who holds uncommitted deliveries (a
+    /// *handover*).
     fn may_have_stale_keys(&self) -> bool {
         let Some(handover) = &self.handover else {
             return false;
@@ -160,8 +167,8 @@ impl QueueMachine {
             .dead_letter(arrival.log_ref, Reason::MaxLen, 0, None);
         self.add_dead_letter_to_backups(number);
 
-        // A dead letter is confirmed. Otherwise its source queue would send it again, and each
-        // attempt would make another dead letter.
+        // A message that arrives as a dead letter is confirmed. Otherwise its source queue would
+        // send it again, and each attempt would make another dead letter.
         if message.dead_letter().is_some() {
             self.base
                 .received_origins
@@ -220,9 +227,10 @@ impl QueueMachine {
         }
     }
 
-    /// The de-duplication key that an arriving message claims; 0 if it claims none. A replayed
-    /// message does not claim a key that is taken, because its original is gone once this queue has
-    /// confirmed it.
+    /// The de-duplication key under which an arriving message is checked and stored; 0 if it has
+    /// none, or the queue does not require unique keys. Also 0 for a message that an operator
+    /// replays and whose key is already in the queue. It must not be dropped as a duplicate,
+    /// because its original is gone once this queue has confirmed it.
     #[inline]
     pub(super) fn unique_key(&self, arrival: &Arrival<'_>) -> u128 {
         if !self.base.config.settings.has_unique_keys() {
@@ -235,8 +243,8 @@ impl QueueMachine {
         if is_exempt { 0 } else { key }
     }
 
-    /// The priority by which a new message is numbered; `None` for the default priority. The
-    /// members of message groups all get the default.
+    /// The priority level that gives a new message its number; `None` for the default priority. In
+    /// a queue with message groups, all messages are numbered with the default priority.
     #[inline]
     pub(super) fn numbering_priority(&self, message: &Stored<'_>) -> Option<u8> {
         if self.message_groups().is_some() {
@@ -257,7 +265,8 @@ impl QueueMachine {
         let priority = config
             .level(message.priority)
             .unwrap_or_else(|| config.default_priority());
-        // Members are not delivered in the order of their numbers.
+        // Messages in message groups are not delivered in the order of their numbers, which only
+        // the sparse part of `ready` allows.
         self.ready.make_sparse();
         if let Some(groups) = &mut self.attribute_index.message_groups {
             groups.add(seq, key, priority, self.base.now_ms, state);
@@ -292,8 +301,8 @@ impl QueueMachine {
         u32::try_from(message.stored.body.len() + properties).unwrap_or(u32::MAX)
     }
 
-    /// Whether the queue has a length limit, and so many dead letters that more would make that
-    /// limit meaningless.
+    /// Whether the queue has a length limit, and so many dead-lettered messages wait to be
+    /// forwarded that more would make that limit meaningless.
     #[inline]
     fn is_full_of_dead_letters(&self) -> bool {
         let config = &self.base.config;
@@ -301,8 +310,8 @@ impl QueueMachine {
         has_limit && self.base.dead_letters_len() >= config.bounds.dead_letters_max.into()
     }
 
-    /// Whether a message of `size` bytes that has to wait would exceed a length limit. `origin` is
-    /// the message's origin if it comes from another queue.
+    /// Whether a new message of `size` bytes would exceed a length limit if it is not delivered at
+    /// once. `origin` is the message's origin if it comes from another queue.
     pub(super) fn exceeds_limit(&self, size: u32, origin: Option<Origin>) -> bool {
         let Arguments {
             len_max, bytes_max, ..

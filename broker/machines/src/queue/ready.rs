@@ -1,4 +1,5 @@
-//! The ready messages, sorted by priority and then by message number.
+//! The *ready* messages of a queue, which are those that wait for delivery, sorted by priority and
+//! then by message number.
 //!
 //! Each priority has a level, which numbers its messages from 1. A level stores its messages in two
 //! parts, because most messages were never delivered and need less memory than requeued ones:
@@ -54,9 +55,11 @@ impl Message {
 /// The ready messages of one priority.
 #[derive(Clone, Debug)]
 pub(super) struct Level {
-    /// The messages before the dense part, by number. Most of them were requeued.
+    /// The *sparse* part: the messages with lower numbers than those in `dense`, by number. Most of
+    /// them were requeued.
     sparse: BlockMap<Message>,
-    /// The last messages, which were never delivered. Their numbers end right before `next_seq`.
+    /// The *dense* part: the newest messages, which were never delivered. Their numbers are
+    /// consecutive, and end right before `next_seq`.
     dense: DenseQueue,
     /// The number that the next published message gets.
     next_seq: u64,
@@ -90,7 +93,8 @@ impl Level {
         }
     }
 
-    /// Removes the first message of the dense part, and returns it with its number.
+    /// Removes the first message of the dense (never delivered) part, and returns it with its
+    /// number.
     #[inline]
     fn pop_dense(&mut self) -> Option<(u64, Message)> {
         let seq = self.dense_first();
@@ -108,12 +112,14 @@ impl Level {
         Some(Message::new(log_ref))
     }
 
-    /// Of the `len` numbers from the start of the dense part, those that no message has had yet.
+    /// The message numbers that are not assigned yet, among the `len` numbers from the first never
+    /// delivered message on.
     fn unused_within(&self, len: u32) -> Range<u64> {
         self.next_seq..self.dense_first() + u64::from(len)
     }
 
-    /// Moves all messages to the sparse part, so that the numbers can go on at `next_seq`.
+    /// Continues the numbering at `next_seq`. The dense part allows no gap in its numbers, so all
+    /// its messages move to the sparse part first.
     fn skip_to(&mut self, next_seq: u64) {
         assert!(
             next_seq >= self.next_seq,
@@ -125,8 +131,8 @@ impl Level {
         self.next_seq = next_seq;
     }
 
-    /// Moves the first messages of the dense part to the sparse part, while the dense part is
-    /// mostly tombstones.
+    /// Frees memory while the dense (never delivered) part is mostly tombstones of removed
+    /// messages: moves its first messages to the sparse part, which needs no tombstones.
     fn compact(&mut self) {
         while self.dense.is_mostly_tombstones() {
             let Some((seq, message)) = self.pop_dense() else {
@@ -143,8 +149,8 @@ impl Level {
         }
     }
 
-    /// The position that this number would have in the dense part; `None` if the number is before
-    /// that part.
+    /// The position that this message number would have in the dense (never delivered) part; `None`
+    /// if the number is before that part.
     fn dense_position(&self, seq: u64) -> Option<usize> {
         usize::try_from(seq.checked_sub(self.dense_first())?).ok()
     }
@@ -165,8 +171,8 @@ impl Level {
         self.next_seq - self.dense.span() as u64
     }
 
-    /// The dense part in packed chunks: consecutive messages and tombstones from number
-    /// [`Level::dense_first`] on.
+    /// The dense (never delivered) part as run-length encoded chunks: consecutive messages and
+    /// tombstones from number [`Level::dense_first`] on.
     pub(super) fn packed_dense(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
         self.dense.packed()
     }
@@ -192,7 +198,7 @@ impl Level {
     }
 }
 
-/// All ready messages of a queue.
+/// All messages of a queue that wait for delivery.
 #[derive(Clone, Debug)]
 pub(super) struct Ready {
     /// The priority of messages without the priority property.
@@ -264,8 +270,8 @@ impl Ready {
     }
 
     /// Gives a published message the next number of its priority, without making it ready. The
-    /// caller can then add it with [`Ready::requeue`], with any delivery counts. The messages
-    /// before it move to the sparse part.
+    /// caller can then add it with [`Ready::requeue`], with any delivery counts. The earlier
+    /// messages of that priority move to the sparse part, which stores requeued messages.
     pub(super) fn reserve_number(&mut self, log_ref: LogRef, priority: Option<u8>) -> u64 {
         let seq = self.push(log_ref, priority);
         self.level_mut(seq)
@@ -275,15 +281,17 @@ impl Ready {
         seq
     }
 
-    /// Whether no message has this number yet, and [`Ready::skip_unused`] would skip it, now or
-    /// later.
+    /// Whether this message number is not assigned yet, and is among the `len` numbers from the
+    /// first never delivered message of its priority on. [`Ready::skip_unused`] would skip such a
+    /// number, now or later.
     pub(super) fn is_unused_within(&self, seq: u64, len: u32) -> bool {
         self.level(seq)
             .is_some_and(|level| level.unused_within(len).contains(&seq))
     }
 
-    /// Skips the numbers that lost publishes may have had, and returns them. For each priority,
-    /// these are the unused ones among the `len` numbers from its first undelivered message on.
+    /// Skips the message numbers that a failed leader may have given to publishes that were lost
+    /// with it, and returns them. For each priority, these are the unused ones among the `len`
+    /// numbers from its first undelivered message on.
     pub(super) fn skip_unused(&mut self, len: u32) -> Vec<Range<u64>> {
         let mut skipped = Vec::new();
         for level in std::iter::once(&mut self.base).chain(self.others.values_mut()) {
@@ -329,7 +337,8 @@ impl Ready {
         self.base.sparse().next().map(|(seq, _)| seq)
     }
 
-    /// Takes the first message from the highest level that has one. Does not update the counts.
+    /// Takes the first message of the highest priority that has one. Does not update `len` and
+    /// `bytes`.
     fn pop_highest(&mut self) -> Option<(u64, Message)> {
         let highest = self
             .others
@@ -438,7 +447,7 @@ impl Ready {
             .flat_map(move |level| level.messages_from(from))
     }
 
-    /// The number that the next published message without a priority gets.
+    /// The number that the next published message with the default priority gets.
     pub(super) fn next_seq(&self) -> u64 {
         self.base.next_seq
     }
@@ -508,8 +517,8 @@ impl Ready {
         }
     }
 
-    /// Reads the packed chunks of a priority's dense part from a snapshot, up to the number
-    /// `next_seq`.
+    /// Reads the never delivered messages of one priority from a snapshot, as run-length encoded
+    /// chunks up to the number `next_seq`.
     ///
     /// # Errors
     ///

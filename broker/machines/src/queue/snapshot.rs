@@ -1,5 +1,8 @@
 //! Writes and reads a queue's own part of a snapshot. `base/snapshot.rs` has the frame around it,
 //! and the rules for changing the format.
+//!
+//! The *dense* ready messages are those that were never delivered; the *sparse* ones are mostly
+//! requeued. A *handover* is a new leader's search for the holders of uncommitted deliveries.
 
 use warren_proto::version;
 
@@ -10,7 +13,8 @@ use super::{QueueMachine, Unacked};
 use crate::base::snapshot::{Error, Positions, Reader, Writer, ensure};
 
 impl QueueMachine {
-    /// Writes all of the queue's state but the base.
+    /// Writes all of the queue's state to a snapshot, except the part that all machines share
+    /// (`Base`).
     pub(super) fn write_snapshot(&self, out: &mut Writer, positions: &Positions) {
         out.put(self.last_used_ms);
         out.put(self.next_timeout_ms);
@@ -49,7 +53,7 @@ impl QueueMachine {
             self.read_message_groups(input)?;
         }
 
-        // Orphans are in no log entry.
+        // An orphan's publish was lost with a leader, so it is in no log entry.
         let unacked = self
             .unacked
             .iter()
@@ -64,8 +68,9 @@ impl QueueMachine {
         self.check_deliveries()
     }
 
-    /// Checks that a restored queue is not stuck: it has delivered what it could, or waits for a
-    /// handover that fits its sessions and messages.
+    /// Checks that a restored queue is not stuck: no deliverable message waits while a consumer has
+    /// credit. During a handover to a new leader, checks instead that the handover names only known
+    /// sessions and possible message numbers.
     fn check_deliveries(&self) -> Result<(), Error> {
         let Some(handover) = &self.handover else {
             let is_stuck =
@@ -98,7 +103,8 @@ impl QueueMachine {
     /// The state of a restored message; `None` if it does not exist or cannot be in a message
     /// group.
     fn member_state(&self, seq: u64) -> Option<MemberState> {
-        // Members have the default priority, and are never in its dense part.
+        // Messages in message groups are numbered with the default priority, and are always in its
+        // sparse part.
         let has_member_number = seq < self.ready.next_seq() && self.ready.was_delivered(seq);
         if !has_member_number || !self.has_message(seq) {
             None
@@ -109,8 +115,8 @@ impl QueueMachine {
         }
     }
 
-    /// Writes the messages that no session holds: the dense and the sparse ready ones, and the
-    /// delayed ones.
+    /// Writes the messages that no session holds: the ready ones, first the never delivered and
+    /// then the requeued, and the delayed ones.
     fn write_waiting(&self, out: &mut Writer) {
         out.put(self.ready.levels().count());
         for (priority, level) in self.ready.levels() {
@@ -161,8 +167,8 @@ impl QueueMachine {
         }));
     }
 
-    /// Reads what the queue knows of each session. A consumer must be suspended exactly if its
-    /// session has yet to answer a handover.
+    /// Reads what the queue knows of each session. Checks that a consumer is suspended exactly if
+    /// its session has yet to report its uncommitted deliveries to a new leader.
     fn read_receivers(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         for slot in 0..self.base.session_slots.len() as u32 {
             self.receivers[slot] = input.take()?;
@@ -233,7 +239,7 @@ impl QueueMachine {
 }
 
 /// Writes the messages of one priority that were never delivered. They are most of a long queue,
-/// and already packed.
+/// and most of them are already run-length encoded in memory.
 fn write_dense(priority: u8, level: &Level, out: &mut Writer) {
     out.put((priority, level.dense_first(), level.next_seq()));
     for chunk in level.packed_dense() {

@@ -15,11 +15,14 @@ use super::{QueueMachine, Unacked};
 use crate::base::commands::end_queue_if_unused;
 use crate::base::{Effect, Rules as _, TakeBack};
 
-/// How long a session has to release an overdue message: enough for an election and a resync.
+/// How long a session has to release a message after the queue has reported its acknowledgement
+/// timeout. That is enough for an election, and for the session to fetch missed notices.
 pub(super) const GRACE_MS: u64 = 10_000;
 
 impl QueueMachine {
-    /// Handles the timeouts that have passed since `next_timeout_ms`, and sets the next one.
+    /// Handles the acknowledgement timeouts that have passed: reports overdue messages to AMQP 1.0
+    /// links, and cancels the other consumers and the links whose grace period is over. Sets
+    /// `next_timeout_ms` to the next timeout.
     pub(super) fn handle_timeouts(&mut self, out: &mut Vec<Effect>) {
         let now_ms = self.base.now_ms;
         let mut next_ms = u64::MAX;
@@ -98,7 +101,8 @@ impl QueueMachine {
         }
     }
 
-    /// Reports a session's overdue messages again, for a resync.
+    /// Tells the session in `slot` again which messages of its AMQP 1.0 links have exceeded their
+    /// acknowledgement timeout, in case it has missed the first report.
     pub(super) fn repeat_overdue(&self, slot: u32, out: &mut Vec<Effect>) {
         // While a message is overdue, the next timeout is at most a grace period away.
         let now_ms = self.base.now_ms;

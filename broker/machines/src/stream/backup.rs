@@ -15,16 +15,18 @@ use crate::backup::Position;
 use crate::base::ClockLag;
 use crate::base::backup::{BackupReader, NO_MESSAGE, OpenPart, ReadEntry};
 
-/// A [`Position::index`] from this value on is no log index, but counts the records with names.
+/// A [`Position::index`] from this value on is no log index. It counts the backup records with
+/// publishing ids and stored offsets, which follow the messages.
 const FIRST_NAMES_INDEX: u64 = 1 << 63;
-/// The most names in one record.
+/// The most publishing ids or stored offsets in one backup record.
 const NAMES_PER_RECORD: usize = 1_000;
 
 /// Reads a closed backup snapshot of a stream, part by part.
 pub(super) struct StreamReader {
     stream: Stream,
     clock_lag: ClockLag,
-    /// The records that follow the messages.
+    /// The backup records with the publishing ids and the stored offsets, which follow the
+    /// messages.
     name_records: Vec<SavedNames>,
     /// What to copy next: a log index, or [`FIRST_NAMES_INDEX`] plus a position in `name_records`.
     /// `None` at the end.
@@ -69,7 +71,8 @@ impl StreamReader {
         (position < self.name_records.len() as u64).then_some(FIRST_NAMES_INDEX + position)
     }
 
-    /// Adds an encoded [`SavedNames`] to the open part, as a record without messages.
+    /// Adds an encoded [`SavedNames`] to the backup part that is being filled, as a record without
+    /// messages.
     fn copy_names(&mut self, encoded: Vec<u8>) {
         self.part.bytes += encoded.len();
         let state = Restore {
@@ -80,7 +83,8 @@ impl StreamReader {
         self.part.push(state, NO_MESSAGE);
     }
 
-    /// Adds the stream's messages in the log entry at `index` to the open part.
+    /// Adds the stream's messages in the log entry at `index` to the backup part that is being
+    /// filled.
     fn copy_entry(&mut self, index: u64, entry_time_ms: u64, payload: &Bytes) {
         let times = MessageTimes::of(payload, entry_time_ms);
         for span in self.stream.message_spans(index, payload) {
@@ -95,7 +99,8 @@ impl StreamReader {
                 time_ms,
                 ..Restore::default()
             };
-            // These two fields are left out where they have their usual meaning.
+            // `messages` and `age_start_ms` are only set if they differ from what their absence
+            // means: one message, whose age counts from `time_ms`.
             if span.messages != 1 {
                 state.messages = Some(span.messages);
             }
@@ -149,7 +154,8 @@ impl BackupReader for StreamReader {
                 continue;
             }
 
-            // A restored stream has no gaps, so the offsets behind a lost entry move up.
+            // A lost entry is skipped. A restored stream has no gaps, so the later messages get
+            // lower offsets.
             if !self.stream.is_lost(index) {
                 let Some((time_ms, payload)) = ready!(read_entry(index)) else {
                     return Poll::Ready(None);

@@ -1,4 +1,5 @@
-//! What clients and operators ask of a stream besides its messages.
+//! Answers the requests of clients and operators that are not about reading or publishing: stored
+//! offsets, publishing ids, consumer groups and truncation.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use super::StreamMachine;
 use super::groups::{Group, group_name};
 use crate::base::{Effect, Leaving};
 
-/// The most names that one answer to a [`Query`] has.
+/// The most stored offsets or publishing ids in one answer to a [`Query`].
 const PAGE_LEN: usize = 2_000;
 
 /// An operator's question to a stream's leader. Question and answer travel as JSON.
@@ -32,7 +33,8 @@ pub enum Query {
 /// One page of a stream's stored offsets, or of its producers' publishing ids.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Page {
-    /// The names with their numbers, in alphabetical order. Empty after the last page.
+    /// The names of readers or producers, each with its stored offset or highest publishing id, in
+    /// alphabetical order. Empty after the last page.
     pub names: Vec<(String, u64)>,
     /// How many names the stream has forgotten because it had too many.
     pub dropped: u64,
@@ -42,8 +44,9 @@ pub struct Page {
 pub type Groups = BTreeMap<String, Group>;
 
 impl StreamMachine {
-    /// Makes the change that the session in `slot` asks for, if its request is one that changes
-    /// anything. `names_bytes` is the memory that the stored offsets may take.
+    /// Applies a stream request of the session in `slot`, such as storing an offset or truncating
+    /// the stream. Does nothing for a request that only asks. `names_bytes` is the memory that the
+    /// stored offsets may take.
     pub(super) fn apply_request(
         &mut self,
         slot: u32,
@@ -81,8 +84,8 @@ impl StreamMachine {
         }
     }
 
-    /// Answers a request from the present state. Storing an offset and releasing a turn have no
-    /// answer.
+    /// Answers a stream request from the present state. There is no answer when a session stores an
+    /// offset, or reports that the active consumer of a consumer group has stepped down.
     pub(super) fn answer_request(
         &self,
         slot: u32,

@@ -1,4 +1,4 @@
-//! A stream's consumer groups, in each of which one member is active at a time.
+//! A stream's consumer groups. A group's *members* are consumers, of which one is active at a time.
 //!
 //! ```text
 //!   no member is active ── Turn ──▶ one is ── another one is due: Turn is over ──▶ it steps down ── release ──┐
@@ -21,21 +21,23 @@ use warren_proto::record::SessionId;
 use crate::base::snapshot::NUMBER_MAX;
 use crate::base::{Base, Effect};
 
-/// A member's session, and that session's number for the consumer.
+/// Identifies a consumer in a consumer group: its session, and that session's number for the
+/// consumer.
 type MemberId = (SessionId, u32);
 
-/// One consumer group. It ends with its last member.
+/// One consumer group of a stream. It is removed when its last consumer leaves.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Group {
-    /// The members in the order of their arrival.
+    /// The group's consumers, in the order in which they have joined.
     pub members: Vec<MemberId>,
     /// The stream's position among the partitions of a super stream, as the first member gave it.
     pub partition: Option<u32>,
-    /// The member that gets the messages. It is `None` only while a command is applied.
+    /// The consumer that gets the messages. It is `None` only while a command is applied.
     pub active: Option<MemberId>,
-    /// The number of the active member's turn.
+    /// How often a consumer of the group has become the active one. This numbers the *turn* of the
+    /// present one.
     turn: u64,
-    /// Whether the active member was told to step down.
+    /// Whether the active consumer was told to step down.
     is_over: bool,
 }
 
@@ -74,8 +76,8 @@ impl ConsumerGroups {
         self.changed.insert(name.to_owned());
     }
 
-    /// Records that a member has stepped down from the turn with this number. A late or repeated
-    /// release changes nothing.
+    /// Records that the active consumer of a group has stepped down as it was told to. `turn` is
+    /// the number that it got when it became active. A late or repeated release changes nothing.
     pub(super) fn release(&mut self, id: MemberId, name: &str, turn: u64) {
         let Some(group) = self.by_name.get_mut(name) else {
             return;
@@ -89,7 +91,8 @@ impl ConsumerGroups {
         self.changed.insert(name.to_owned());
     }
 
-    /// Begins and ends turns in the groups that have changed, and removes those without members.
+    /// Re-elects the active consumer in each group that the current command has changed, and
+    /// removes the groups without consumers.
     #[inline]
     pub(super) fn update_turns(&mut self, out: &mut Vec<Effect>) {
         while let Some(name) = self.changed.pop_first() {
@@ -121,8 +124,8 @@ impl ConsumerGroups {
 }
 
 impl Group {
-    /// Activates the member that is due if none is active, or asks the active one to step down if
-    /// another is due. The group must have members.
+    /// Works out which consumer should be active. Activates it if none is active, or else asks a
+    /// different active consumer to step down. The group must not be empty.
     fn update_turn(&mut self, out: &mut Vec<Effect>) {
         let position = self.partition.unwrap_or(0) as usize % self.members.len();
         let due = self.members[position];
@@ -141,8 +144,8 @@ impl Group {
         }
     }
 
-    /// Tells the active member, if there is one, the number of its turn and whether it has to step
-    /// down.
+    /// Tells the group's active consumer, if there is one, the number of its activation (its
+    /// *turn*) and whether it has to step down.
     pub(super) fn notify_active(&self, out: &mut Vec<Effect>) {
         let Some((session, consumer)) = self.active else {
             return;

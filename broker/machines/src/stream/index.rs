@@ -1,10 +1,10 @@
 //! The messages of a stream. Each has an offset. Reading does not remove them; retention drops the
 //! oldest.
 //!
-//! The machine does not track individual messages, only which log entries hold messages, and the
-//! offset of the first message in each chunk. A reader finds an offset by counting messages from
-//! the start of its chunk. So even a long stream takes little memory, and the more messages an
-//! entry holds, the less it takes.
+//! The machine does not track individual messages. It groups consecutive messages into *chunks*,
+//! and knows only which log entries hold a chunk's messages, and the offset of its first one. A
+//! reader finds an offset by counting messages from the start of its chunk. So even a long stream
+//! takes little memory, and the more messages an entry holds, the less it takes.
 //!
 //! ```text
 //!   offsets  first ............................................ segment ............... next
@@ -15,6 +15,9 @@
 //! Retention follows RabbitMQ's rules but is more precise: the current segment is always kept. An
 //! older chunk is dropped as soon as all its messages are too old, or the chunks after it alone
 //! reach the stream's size limit.
+//!
+//! A *bundle* is a batch of messages from the stream protocol, stored as one publish payload. A
+//! *hole* is a byte range of a log entry that no replica has.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::size_of;
@@ -100,7 +103,8 @@ impl Chunk {
     }
 }
 
-/// A publish payload in a log entry that is part of the stream: one message, or a bundle.
+/// A publish payload in a log entry that is part of the stream: one message, or a batch from the
+/// stream protocol (a *bundle*).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     /// Where the publish payload begins in the entry's payload, in bytes.
@@ -111,7 +115,8 @@ pub struct Span {
     pub before: u64,
     /// How many stream offsets this span takes: one for each of its messages.
     pub messages: u32,
-    /// How many of a bundle's first messages were duplicates. They are not among `messages`.
+    /// How many messages at the start of the payload were dropped as duplicates. They are not among
+    /// `messages`.
     duplicates: u32,
 }
 
@@ -122,8 +127,8 @@ impl Span {
         self.before + u64::from(self.messages)
     }
 
-    /// Cuts the span's publish payload out of `entry`, the payload of its log entry, and removes a
-    /// bundle's duplicates from it.
+    /// Cuts the span's publish payload out of `entry`, the payload of its log entry. If it is a
+    /// batch of messages, removes the duplicates at its start.
     #[inline]
     pub fn payload(&self, entry: &Bytes) -> Bytes {
         let whole = entry.slice(self.start as usize..self.start as usize + self.len as usize);
@@ -172,24 +177,25 @@ pub struct Stream {
     segment_start: u64,
     /// The size of the current segment in bytes.
     segment_bytes: u64,
-    /// For entries with publishes that are not part of the stream, for example duplicates: the
-    /// positions of these publishes in the order of [`publishes`], counted from 0.
+    /// The publishes that readers must skip because they are not part of the stream, for example
+    /// duplicates. Maps a log index to the positions of these publishes in the order of
+    /// [`publishes`], counted from 0.
     skipped: BTreeMap<u64, Vec<NumberRange>>,
-    /// The number of lost messages in each chunk that has any, by its first index.
+    /// The number of lost messages in each chunk that has any, by the chunk's first log index.
     missing: BTreeMap<u64, u64>,
     /// The byte ranges of entries' payloads that no replica has, by the entry's index.
     holes: BTreeMap<u64, Vec<Range<usize>>>,
-    /// How many of a bundle's first messages were duplicates, by its entry's index and its place in
-    /// that entry.
+    /// How many messages at the start of a published batch (a *bundle*) were duplicates, by the log
+    /// index and the byte offset of the bundle.
     #[serde(skip)]
     duplicates: BTreeMap<(u64, u32), u32>,
-    /// How many messages of the last bundle follow its first one; 0 if the last message is in no
-    /// bundle.
+    /// How many messages of the last published batch (a *bundle*) follow its first one; 0 if the
+    /// last message is in no bundle.
     #[serde(skip)]
     last_bundle_tail: u32,
     #[serde(skip)]
     current: CurrentEntry,
-    /// The indexes of the entries of dropped chunks, until they are taken.
+    /// The log indexes of the entries of dropped chunks, until `take_freed` returns them.
     #[serde(skip)]
     freed: Vec<u64>,
 }
@@ -217,8 +223,8 @@ impl Stream {
         self.next
     }
 
-    /// The offset of the last message, or of the first one in its bundle; [`Stream::next`] if the
-    /// stream is empty.
+    /// The offset of the last message, or of the first one in the batch with which it was
+    /// published; [`Stream::next`] if the stream is empty.
     pub fn last(&self) -> u64 {
         self.next
             .saturating_sub(1 + u64::from(self.last_bundle_tail))
@@ -256,7 +262,7 @@ impl Stream {
             + self.duplicates.len() * TREE_ENTRY * 2
     }
 
-    /// Begins the log entry at `index`.
+    /// Begins to collect the messages of the log entry at `index`.
     pub(super) fn open_entry(&mut self, index: u64) {
         assert!(
             self.current.accepted.is_empty(),
@@ -545,7 +551,8 @@ impl Stream {
         indexes.find(|next| *next > index)
     }
 
-    /// Records that no replica has the live entry at `index`.
+    /// Records that no replica has the log entry at `index`, which held messages of the stream.
+    /// Readers then skip it.
     pub(super) fn mark_lost(&mut self, index: u64) {
         self.skipped.insert(index, LOST.into());
     }
@@ -576,9 +583,10 @@ impl Stream {
         end - self.chunks[at].first_offset
     }
 
-    /// Finds out how many messages the chunks with holes or with `lost` entries lack, by counting
-    /// those that are left. `lost` has log indexes, ascending. `read` returns an entry's payload; a
-    /// chunk is left out if one of its entries cannot be read.
+    /// Counts the lost messages of each damaged chunk, by subtracting the messages that are left. A
+    /// chunk is damaged if it has an entry with lost byte ranges, or one of the log indexes in
+    /// `lost`, which must ascend. `read` returns an entry's payload; a chunk is left out if one of
+    /// its entries cannot be read.
     pub fn count_missing(
         &self,
         lost: &[u64],
@@ -602,8 +610,8 @@ impl Stream {
         counts
     }
 
-    /// Counts a chunk's messages that are neither in a lost entry nor in a hole. Returns `None` if
-    /// `read` fails for another entry.
+    /// Counts a chunk's messages that are neither in a lost entry nor in a lost byte range. Returns
+    /// `None` if `read` fails for an entry that is not lost.
     fn count_intact(
         &self,
         chunk: Chunk,
@@ -700,8 +708,8 @@ impl Stream {
         spans
     }
 
-    /// Writes the fields that concern bundles to a snapshot. The first format version lacks them,
-    /// so they are not serialized with the others.
+    /// Writes the fields about batches from the stream protocol (*bundles*) to a snapshot. The
+    /// first format version lacks them, so they are not serialized with the other fields.
     pub(super) fn write_bundles(&self, out: &mut Writer) {
         out.put(&self.duplicates);
         out.put(self.last_bundle_tail);
@@ -714,8 +722,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Whether the parts of a stream from a snapshot agree. Chunk times are not checked: the clock
-    /// may have been set back.
+    /// Whether a stream index that was read from a snapshot is consistent. Chunk times are not
+    /// checked: the clock may have been set back.
     pub(super) fn is_valid(&self) -> bool {
         let largest_counter = self.next.max(self.bytes).max(self.segment_bytes);
         largest_counter <= NUMBER_MAX

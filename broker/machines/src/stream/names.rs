@@ -38,6 +38,7 @@ pub(super) struct Names {
 /// What is stored under one name.
 #[derive(Clone, Copy, Debug)]
 struct Record {
+    /// The highest publishing id, or the stored offset.
     number: u64,
     /// Higher for names that were written later.
     write_order: u64,

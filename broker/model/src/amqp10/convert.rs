@@ -1,6 +1,7 @@
 //! Converts values and messages between AMQP 1.0 and [`crate::types`], by RabbitMQ's rules.
 //!
-//! No conversion fails: what has no counterpart is left out.
+//! No conversion fails: a value that has no counterpart in the other protocol is left out. A
+//! *field* is a value of an AMQP 0-9-1 table, and a *value* one of AMQP 1.0.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,8 @@ use crate::types::{Properties, ShortStr, Table, Value as Field};
 
 /// The `type` property of a message whose body consists of encoded sections.
 const ENCODED: &str = "amqp-1.0";
-/// A field's string with more bytes than this is converted to a binary.
+/// An AMQP 0-9-1 long string with more bytes than this is converted to an AMQP 1.0 binary instead
+/// of a string.
 const TEXT_LEN_MAX: usize = 4_096;
 /// How deep a converted value may be nested, so that it is still accepted inside a section or
 /// performative.
@@ -38,13 +40,14 @@ fn checked_map_to_table(map: Value<'_>) -> Table {
         .collect()
 }
 
-/// Converts a map's entry to a table's field, if both the key and the value have a counterpart.
+/// Converts an entry of an AMQP 1.0 map to a field of an AMQP 0-9-1 table; `None` if the key or the
+/// value cannot be converted.
 fn to_named_field(key: Value<'_>, value: Value<'_>) -> Option<(ShortStr, Field)> {
     Some((to_short_str(key)?, to_field(value)?))
 }
 
-/// Converts a value to a field value, if there is a counterpart. A list, map or array must have
-/// passed [`Value::check`].
+/// Converts an AMQP 1.0 value to an AMQP 0-9-1 field value; `None` if that protocol has no
+/// counterpart for it. A list, map or array must have passed [`Value::check`].
 fn to_field(value: Value<'_>) -> Option<Field> {
     Some(match value {
         Value::Null => Field::Void,
@@ -183,8 +186,9 @@ pub fn to_properties(sections: &Sections<'_>) -> Properties {
     }
 }
 
-/// Converts a message id or a correlation id to a short string. An id that is a binary or a long
-/// string cannot be one: it is put into the header `fallback_header` instead.
+/// Converts a message id or a correlation id to a short string. An id that is a binary, or a string
+/// of more than 255 bytes, is put into the header `fallback_header` instead, and the result is
+/// `None`.
 fn convert_id(
     id: Value<'_>,
     fallback_header: &'static str,
@@ -391,8 +395,8 @@ fn to_timestamp<'a>(seconds: u64) -> Option<Value<'a>> {
 }
 
 /// Converts an AMQP 0-9-1 message, given by its `encoded` properties and its `body`, to the AMQP
-/// 1.0 sections after the header. Returns their newly written beginning, and the end of `body` that
-/// must follow it.
+/// 1.0 sections after the header. Returns the sections in two parts, so that the body is not
+/// copied: a new buffer with their beginning, and the final part of `body` that must follow it.
 pub fn to_sections<'a>(encoded: &[u8], body: &'a [u8]) -> (BytesMut, &'a [u8]) {
     let encoded = Bytes::copy_from_slice(encoded);
     let mut properties = Properties::decode(&encoded).unwrap_or_default();
@@ -402,7 +406,8 @@ pub fn to_sections<'a>(encoded: &[u8], body: &'a [u8]) -> (BytesMut, &'a [u8]) {
     let mut head = BytesMut::with_capacity(128 + encoded.len());
     let out = &mut Writer::new(&mut head);
     put_annotations(out, properties.kind.take(), &headers);
-    // A section in the body takes precedence over the one that would be converted.
+    // If the body itself consists of AMQP 1.0 sections, those take precedence over the sections
+    // that would be converted from the properties.
     match embedded.unwrap_or_default().properties {
         Value::Null => put_properties(out, &properties, raw_ids(&encoded)),
         section => out.described(PROPERTIES).put(section),

@@ -14,10 +14,11 @@ mod sql;
 
 /// A parsed filter takes at most about this much memory for each byte of its encoding.
 pub const MEMORY_PER_BYTE: usize = size_of::<Expression>();
-/// A message does not match if the comparison costs more than this. The unit is the time that a
-/// stream's reader takes for one byte, about 2 ns.
+/// A message counts as not matching if evaluating the filters on it costs more than this. The unit
+/// is the time that a stream's reader takes for one byte, about 2 ns.
 pub const COST_MAX: usize = 16 << 20;
-/// The cost of an operator, of an operand, and of passing an application property.
+/// The cost of evaluating an operator or an operand, and of looking at one application property
+/// during a search.
 const STEP_COST: usize = 16;
 /// Decoding or comparing this many bytes of text costs one unit.
 const TEXT_BYTES_PER_COST: usize = 2;
@@ -37,7 +38,7 @@ pub struct Expressions(Vec<Expression>);
 
 type Expression = condition::Expression<Field>;
 
-/// What a condition can read from a message or its surroundings.
+/// What a filter's condition can read: a part of the message, or the current time.
 #[derive(Debug)]
 enum Field {
     /// The current time in milliseconds: `UTC()` in an SQL filter.
@@ -90,7 +91,8 @@ impl Expressions {
         now_ms: u64,
         cost: &mut usize,
     ) -> bool {
-        // These entries may have been converted from headers for this comparison.
+        // Charge for the entries of these sections, because they may have been converted from
+        // headers just for this comparison.
         for section in [sections.annotations, sections.application_properties] {
             if let Value::Map(items) = section {
                 *cost += items.len() * STEP_COST;

@@ -3,6 +3,9 @@
 //!
 //! A message is stored unchanged. A delivery gets a new header and new message annotations, and no
 //! delivery annotations.
+//!
+//! A *publish payload* is the encoded record in which a queue stores a published message. A
+//! message's *deaths* are the times that it was dead-lettered.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,7 +113,8 @@ fn read_routing_keys(annotation: Value<'_>) -> Result<Vec<String>, Malformed> {
         }
     }
 
-    // Routing and dead-lettering can afford as many keys as fit into an AMQP 0-9-1 CC header.
+    // Allow only as many keys as fit into an AMQP 0-9-1 CC header, which bounds the cost of routing
+    // and dead-lettering.
     let header_len: usize = keys.iter().map(|key| KEY_OVERHEAD + key.len()).sum();
     if header_len > CONVERTED_LEN_MAX {
         return Err(Malformed::CarbonCopies(
@@ -120,8 +124,9 @@ fn read_routing_keys(annotation: Value<'_>) -> Result<Vec<String>, Malformed> {
     Ok(keys)
 }
 
-/// Appends the first sections of a delivery to `head`. Returns how many bytes at the end of the
-/// message's publish payload must follow them.
+/// Appends the first AMQP 1.0 sections of a delivery to `head`: a new header, new message
+/// annotations, and any sections that were converted from another protocol. Returns how many bytes
+/// from the end of the stored message record must follow them to complete the message.
 pub fn put_head(head: &mut BytesMut, message: &Message<'_>, attempt: Attempt) -> usize {
     let stored = &message.stored;
     let is_first_acquirer =
@@ -177,8 +182,9 @@ fn clamp_ttl(ttl_ms: u64) -> u32 {
     ttl_ms.try_into().unwrap_or(u32::MAX)
 }
 
-/// Writes the entries of a delivery's message-annotations map. The broker's annotations replace
-/// those from consumers, and both replace the `published` ones.
+/// Writes the entries of a delivery's message-annotations map. If names collide, the broker's
+/// annotations take precedence over those that consumers have added with the outcome `modified`,
+/// and both over the publisher's, which are in `published`.
 fn put_annotations(
     map: &mut Writer<'_>,
     message: &Message<'_>,
@@ -229,8 +235,8 @@ fn put_annotations(
     }
 }
 
-/// Writes the entries for a queue's annotation of one delivery. Returns the names that no other
-/// annotation may then have.
+/// Writes the message annotations that the queue adds to one delivery: the stream offset or the
+/// delivery counts. Returns the names that this reserves, which the caller must not write again.
 fn put_delivery_annotation(
     map: &mut Writer<'_>,
     delivery: Option<DeliveryAnnotation>,
@@ -251,8 +257,9 @@ fn put_delivery_annotation(
     }
 }
 
-/// The entries of a message-annotations map that a message's stored `annotations` stand for, except
-/// the list of deaths. Of entries with the same name, the first counts.
+/// Converts the `annotations` that the broker has stored with a message to entries of an AMQP 1.0
+/// message-annotations map, except for the list `x-opt-deaths`. If a name occurs twice, the caller
+/// must use its first entry.
 fn stored_entries<'a>(
     annotations: &'a Annotations,
     published: Value<'_>,

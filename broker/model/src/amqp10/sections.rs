@@ -50,13 +50,14 @@ const DESCRIPTORS: [&str; 9] = [
     "amqp:footer:map",
 ];
 
-/// The most bytes before the body. Exchanges and queues decode a head in one step. With this limit
-/// and [`HEAD_VALUES_MAX`], that costs about as much as the properties in one AMQP 0-9-1 frame can.
+/// The most bytes that a message may have before its body. Exchanges and queues decode those
+/// sections without yielding. With this limit and [`HEAD_VALUES_MAX`], that costs at most about as
+/// much as decoding the properties in one AMQP 0-9-1 frame can.
 const HEAD_LEN_MAX: usize = 1 << 20;
 /// The most values before the body, at all depths.
 const HEAD_VALUES_MAX: usize = 1 << 16;
-/// The most sections of a message. Each delivery in another protocol joins the sections of a body,
-/// even if they are all empty.
+/// The most sections that a message may have. The limit is needed because each delivery in another
+/// protocol has to join the sections of the body, even if they are all empty.
 const SECTIONS_MAX: usize = 1 << 16;
 
 /// The fields of the properties section, in their order.
@@ -125,8 +126,8 @@ pub struct Sections<'a> {
     pub body: Body<'a>,
 }
 
-/// The fields of the header that a publisher decides. As in RabbitMQ, one of the wrong type counts
-/// as absent.
+/// The fields of the header section that a publisher sets. As in RabbitMQ, a field of the wrong
+/// type counts as absent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Header {
     /// Whether the message must survive a restart of the broker.
@@ -216,7 +217,8 @@ impl<'a> Sections<'a> {
         sections
     }
 
-    /// Records the `contents` of the head's section `code`, which ends at the offset `end`.
+    /// Stores the `contents` of a section before the body, given its descriptor `code` and the
+    /// offset `end` at which it ends.
     fn set(&mut self, code: u8, contents: Value<'a>, end: usize) {
         match code {
             HEADER => self.header = contents,

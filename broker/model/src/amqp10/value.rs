@@ -1,8 +1,9 @@
 //! The type system (AMQP 1.0, part 1).
 //!
 //! A [`Value`] is a view of encoded bytes. Reading one allocates nothing and does not look into a
-//! list, map, array or described value. [`Value::check`] does, and bounds what a walk through all
-//! of it costs. Without that check, iteration stops silently at the first malformed element.
+//! list, map, array or described value. [`Value::check`] does look inside, and refuses a value that
+//! would be too expensive to walk through. Without that check, iteration stops silently at the
+//! first malformed element.
 
 use bytes::BytesMut;
 use warren_proto::buffer::Append as _;
@@ -11,11 +12,11 @@ use self::format_code as code;
 
 /// Maximum nesting of lists, maps, arrays and descriptors.
 pub const DEPTH_MAX: usize = 64;
-/// How many more elements than bytes a value may have. In an array of nulls, an element takes no
-/// byte.
+/// The most by which a value's number of elements may exceed its number of bytes. There can be more
+/// elements than bytes because in an array of nulls, for example, an element takes no byte.
 const ZERO_WIDTH_MAX: usize = 1_024;
-/// Maximum length of a value's descriptors. An array has them once, but they are read for each
-/// element.
+/// The maximum length in bytes of a value's descriptors. An array encodes its elements' descriptors
+/// only once, but they are read again for each element.
 const DESCRIPTORS_LEN_MAX: usize = 260;
 /// Reading this many bytes of a descriptor takes about as long as reading an element.
 const DESCRIPTOR_BYTES_PER_ELEMENT: usize = 32;
@@ -400,8 +401,8 @@ impl<'a> Value<'a> {
         Some(value)
     }
 
-    /// The values of a field that may have several: none for null, the elements of an array or
-    /// list, or the one value.
+    /// Iterates over the values of a field that the standard marks as `multiple`. Null has no
+    /// values, an array or a list has its elements, and anything else is a single value.
     pub fn multiple(self) -> impl Iterator<Item = Self> {
         let (one, many) = match self {
             Self::Null => (None, Items::default()),

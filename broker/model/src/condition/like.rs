@@ -2,7 +2,8 @@
 
 use super::Dialect;
 
-/// A match asks its caller whether it may continue after every this many steps.
+/// While a pattern is being matched, the caller is asked at intervals of this many steps whether
+/// the matching may continue.
 pub(crate) const STEPS_PER_CHARGE: usize = 16;
 
 /// A parsed LIKE pattern.

@@ -1,4 +1,4 @@
-//! Direct exchange: the routing key equals the binding's.
+//! Direct exchange: a binding matches if its key equals the message's routing key.
 
 use imbl::HashMap;
 

@@ -9,7 +9,8 @@ pub const RECEIVED_FROM: &str = "x-received-from";
 /// The exchange argument with the number of hops after which a message is not forwarded.
 const HOPS_MAX: &str = "x-max-hops";
 
-/// Decides whether a message may go on to a downstream.
+/// Decides whether a message may be federated on to a downstream broker, given the brokers through
+/// which it has already come.
 #[derive(Clone, Debug)]
 pub struct HopFilter {
     hops_max: i64,
@@ -29,8 +30,9 @@ impl HopFilter {
         }
     }
 
-    /// Whether a message with these headers may go on to the downstream. It may not if it has made
-    /// all its hops or has been there already, or if `work` is over its limit.
+    /// Whether a message with these headers may go on to the downstream broker. It may not if it
+    /// has reached the limit on hops, if it has already been in the downstream's vhost, or if
+    /// `work` is over its limit.
     pub fn admits(&self, headers: Option<&Table>, work: &Work) -> bool {
         let Some(hops) = headers.and_then(|headers| headers.get(RECEIVED_FROM)?.as_array()) else {
             return true;

@@ -5,8 +5,8 @@
 //! (`hash-header`) or a property (`hash-property`). Messages without that header or property all go
 //! to the same target.
 //!
-//! Both select what RabbitMQ 4.3 selects with the same bindings, made in the same order. The
-//! exception is a header that is an array, a table or a decimal.
+//! Both exchange types select the same target as RabbitMQ 4.3 does with the same bindings, made in
+//! the same order. The exception is a hashed header that is an array, a table or a decimal.
 
 use super::weighted_targets::{Rank, WeightedTargets};
 use super::{InvalidArguments, InvalidBinding, RoutingInput, Target, erlang_hash};
@@ -226,8 +226,8 @@ fn hash_of_header(value: &Value) -> u64 {
 fn jump(hash: u64, bucket_count: u64) -> u64 {
     let mut random = erlang_hash::Exs1024s::new(hash);
     let mut bucket = 0_u64;
-    // Each turn jumps to the next bucket to which the hash would move, about ln(bucket_count)
-    // times.
+    // Each iteration jumps to the next bucket to which the hash would move. There are about
+    // ln(bucket_count) iterations.
     loop {
         // A floating-point division rounds alike on all machines.
         let jump_target = ((bucket + 1) as f64 / random.next_fraction()) as u64;

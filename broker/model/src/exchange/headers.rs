@@ -13,7 +13,8 @@ use super::{InvalidBinding, Target, Targets, Work};
 use crate::types::term;
 use crate::types::{ShortStr, Table, Value};
 
-/// All distinct sets of binding arguments, each with its targets.
+/// The bindings of a headers exchange: all distinct sets of binding arguments, each with the queues
+/// and exchanges that are bound with it.
 #[derive(Clone, Debug, Default)]
 pub struct Headers {
     /// The rules, keyed by their encoded arguments. The same arguments in a different order make a
@@ -26,13 +27,14 @@ pub struct Headers {
 struct Rule {
     /// Whether one matching argument is enough. Otherwise all must match.
     matches_any: bool,
-    /// The arguments to compare, sorted by name: without `x-match` and those that it ignores.
+    /// The arguments to compare with headers, sorted by name. They exclude `x-match`, and the `x-`
+    /// arguments if the match mode ignores those.
     fields: Vec<(ShortStr, Value)>,
     /// The number of distinct names in `fields`.
     name_count: usize,
 }
 
-/// The meaning of a binding's `x-match`. The default is that of `all`.
+/// The meaning of a binding's `x-match` argument. The default value corresponds to `all`.
 #[derive(Clone, Copy, Default)]
 struct MatchMode {
     /// Whether one matching argument is enough.
@@ -109,7 +111,8 @@ impl Rule {
     /// the number of the message's headers, however many arguments the binding has.
     fn matches(&self, headers: &Index<'_>) -> bool {
         if self.name_count > headers.fields.len() {
-            // Not all arguments can match. To find one that does, search from the shorter side.
+            // The binding has more names than the message has headers, so not all arguments can
+            // match. If one match is enough, search for it from the shorter side, the headers.
             return self.matches_any
                 && headers
                     .fields

@@ -12,7 +12,8 @@ use crate::types::{Table, Value};
 
 /// The binding argument with the selector.
 const SELECTOR: &str = "rjms_erlang_selector";
-/// The typical length of a term in a selector's text.
+/// The typical length in bytes of one term in a selector's text, by which the number of its terms
+/// is estimated.
 const TERM_LEN: usize = 32;
 /// Searching this many headers for a name takes as long as one comparison of [`Work`].
 const HEADERS_PER_COMPARISON: usize = 16;

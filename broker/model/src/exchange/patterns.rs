@@ -69,8 +69,8 @@ pub fn matching<'a, T>(
         return patterns.len();
     }
 
-    // A search may follow one path to its end, and take as long as it would to compare all
-    // patterns.
+    // The budget for the search: enough to follow one path to its end, plus the cost of comparing
+    // all patterns one by one.
     let steps_max = SEARCH_STEPS * 2 * key.len() + patterns.len();
     let mut search = PatternSearch {
         patterns,
@@ -141,7 +141,8 @@ impl<T> PatternSearch<'_, '_, T> {
         prefix.truncate(prefix_len);
     }
 
-    /// Visits `pattern`, which is known to match, if it is one of the patterns.
+    /// Calls `visit` for `pattern` if the map contains it. The caller has established that
+    /// `pattern` matches the key.
     fn visit_if_present(&mut self, pattern: &str) {
         if let Some((pattern, value)) = self.patterns.get_key_value(pattern) {
             (self.visit)(pattern, value);

@@ -162,7 +162,7 @@ impl<'a> Evaluation<'a, String> for Comparison<'a> {
 
     fn charge(&self, cost: Cost) -> Option<()> {
         let may_continue = match cost {
-            // The exchange has counted the selector's terms.
+            // The exchange has already charged for all of the selector's terms, in advance.
             Cost::Step => true,
             Cost::Text(len) => self.work.charge_comparisons(len / BYTES_PER_COMPARISON),
             Cost::Like => self.work.charge_comparisons(1),

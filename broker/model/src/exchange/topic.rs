@@ -23,7 +23,7 @@ use crate::name::RoutingKey;
 /// time in the length of the key, and with more it gets worse.
 const HASHES_MAX: usize = 2;
 
-/// The patterns of one exchange.
+/// The binding patterns of one topic exchange, as a trie.
 #[derive(Clone, Debug, Default)]
 pub struct Topic {
     root: Arc<Node>,
@@ -182,6 +182,7 @@ impl TrieSearch<'_> {
         // `#` matches any number of words, so the pattern may resume at any later word or at the
         // end of the key.
         let mut end = self.words.len() + 1;
+        // After a second `#`, skip the words from which this child was searched before.
         if hashes > 0 {
             let address = Arc::as_ptr(hash).addr();
             let searched_from = self.searched_from.entry(address).or_insert(end);

@@ -1,16 +1,17 @@
-//! Targets with weights. Each target owns a range of the numbers from 0 to the sum of all weights.
-//! The length of the range is the target's weight. A number selects the target whose range contains
-//! it.
+//! The binding destinations (targets) of a hash or random exchange, with their weights. The numbers
+//! from 0 to the sum of all weights are divided into one range for each target, as long as the
+//! target's weight. A number selects the target whose range contains it.
 //!
-//! The ranges depend only on the existing bindings and their ranks, so every node selects the same
-//! target. Of several bindings to one target, only the first counts.
+//! The ranges depend only on the existing bindings and their order (ranks), so every node selects
+//! the same target. Of several bindings to one target, only the first counts.
 
 use std::sync::Arc;
 
 use super::Target;
 
-/// A binding's position among those of its exchange. The metadata derive it from the binding, so it
-/// is the same on every node. Ranks are ordered by a number, and then by an optional name.
+/// A binding's position among the bindings of its exchange. It is derived from the replicated
+/// metadata, so it is the same on every node. Ranks are ordered by a number, and then by an
+/// optional name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank(pub u64, pub Option<Arc<str>>);
 

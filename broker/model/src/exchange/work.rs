@@ -23,7 +23,8 @@ const TARGETS_PER_STEP: usize = 8;
 /// its exchange.
 const COMPARISONS_MAX: u32 = 1_000_000;
 
-/// Counts the steps for one message: visited routing keys, nodes of the topic trie, and exchanges.
+/// Counts the cost of routing one message, so that it can be limited. Each visited routing key,
+/// node of the topic trie and exchange is a step. Comparisons of headers are counted separately.
 #[derive(Clone, Debug, Default)]
 pub struct Work {
     steps: Cell<u32>,

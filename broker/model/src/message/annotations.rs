@@ -2,7 +2,9 @@
 //! exchanges see it.
 //!
 //! [`Annotations`] are stored with the message. A [`DeliveryAnnotation`] comes from the queue that
-//! delivers it. Both replace the publisher's headers of the same names.
+//! delivers the message. Both replace the publisher's headers of the same names.
+//!
+//! A message's *deaths* are the times that it was dead-lettered, as in RabbitMQ's `x-death` header.
 
 use bytes::Bytes;
 use warren_proto::queue::{Annotations, Death};
@@ -60,8 +62,8 @@ impl DeliveryAnnotation {
     }
 }
 
-/// Writes the annotations into `headers`. The delay becomes negative, so that no exchange delays
-/// the message again.
+/// Writes a message's stored annotations into `headers`. If the message was delayed, its `x-delay`
+/// header is written as a negative number, so that no exchange delays the message again.
 pub fn write_headers(annotations: &Annotations, headers: &mut Table) {
     if let Some(received_ms) = annotations.received_ms
         && (annotations.overwrites_timestamp || !headers.contains(TIMESTAMP))
@@ -95,8 +97,8 @@ fn replace_header(headers: &mut Table, name: &'static str, value: Value) {
     headers.insert(name, value);
 }
 
-/// The names and values of the annotations about the first and the last death; `None` without
-/// deaths.
+/// The names and values of the `x-first-death-*` and `x-last-death-*` headers; `None` if the
+/// message was never dead-lettered.
 pub(crate) fn first_and_last_death(
     deaths: &[Death],
 ) -> Option<impl Iterator<Item = (&'static str, &str)>> {
@@ -111,7 +113,7 @@ pub(crate) fn first_and_last_death(
     Some(first_headers.chain(last_headers))
 }
 
-/// Converts a death to an element of the header `x-death`.
+/// Converts the record of a dead-lettering to an element of the header `x-death`.
 fn death_to_table(death: &Death) -> Value {
     let mut table = Table::new();
     if let Some(expiration) = &death.expiration {
@@ -127,8 +129,8 @@ fn death_to_table(death: &Death) -> Value {
     Value::Table(table)
 }
 
-/// The deaths in the headers of a dead letter that a client has published again. Skips malformed
-/// entries.
+/// Reads the dead-lettering history from the `x-death` header of a message that a client has
+/// published again. Skips malformed entries.
 pub fn deaths_in(headers: &Table) -> Vec<Death> {
     let [_, first_queue, first_reason] = FIRST_DEATH.map(|name| get_str(headers, name));
 

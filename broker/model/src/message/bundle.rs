@@ -9,8 +9,13 @@
 //! data       = (len:u32 message)*                                                  compressed
 //! ```
 //!
-//! Integers are big-endian, and the entries are encoded as in the stream protocol. So its readers
-//! get them unchanged, and a message is only decoded if a reader of another protocol asks for it.
+//! Integers are big-endian, and the entries are encoded as in the stream protocol. So consumers of
+//! that protocol get the entries unchanged, and a message is only decoded if a consumer of another
+//! protocol asks for it.
+//!
+//! A *publish payload* is the encoded record that a queue stores for one publish. An *entry* here
+//! is an element of a bundle, not of the Raft log. A *sub-entry* is the stream protocol's term for
+//! an entry with a batch of messages, which may be compressed.
 
 use std::io::{BufReader, Read};
 use std::ops::Range;
@@ -35,7 +40,8 @@ mod compression {
     pub(super) const ZSTANDARD: u8 = 4;
 }
 
-/// Decompressing one byte costs as much as reading this many bytes.
+/// In the count of an unpacker's work, decompressing one byte costs as much as reading this many
+/// bytes.
 const DECOMPRESSION_COST: usize = 4;
 /// This bit of an entry's first byte marks a sub-entry.
 const SUB_ENTRY: u8 = 0x80;
@@ -141,8 +147,8 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// Decompresses a sub-entry and splits it into its messages. If the data do not match the
-    /// `head`, they are returned unchanged as the only message.
+    /// Decompresses a sub-entry and splits it into its messages. If the data are damaged or do not
+    /// match `head`, the raw data are returned as the only message.
     fn unpack(&self, head: SubEntryHead) -> Vec<Bytes> {
         let data = &self.encoded[SUB_ENTRY_HEAD_LEN..];
         let messages = decoder(head.compression, data).and_then(|decoder| {
@@ -154,7 +160,8 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Creates a reader that decompresses `data`. Returns `None` if their beginning is damaged.
+/// Creates a reader that decompresses `data` with the compression `code`. Returns `None` if the
+/// beginning of the data is damaged.
 fn decoder(code: u8, data: &[u8]) -> Option<Box<dyn Read + '_>> {
     Some(match code {
         compression::NONE => Box::new(data),
@@ -233,8 +240,8 @@ impl Builder {
             return;
         }
 
-        // Filter values are matched with entries by position, so the entries without one need
-        // their lengths of 0 now.
+        // Filter values are matched with entries by position. So first write an empty value, a
+        // length of 0, for each of the preceding entries that had none.
         let padded_len = self.filter_values.len() + FILTER_HEAD_LEN * self.trailing_unfiltered;
         self.filter_values.resize(padded_len, 0);
         self.trailing_unfiltered = 0;
@@ -308,8 +315,8 @@ pub struct Unpacker {
     entries: Vec<EntryLocation>,
     /// The sub-entry that is being read, so that it is decompressed only once.
     unpacked: Option<UnpackedSubEntry>,
-    /// The work done so far, as the number of bytes that take as long to read. The caller may reset
-    /// it.
+    /// The work of unpacking so far, measured as the number of bytes that would take equally long
+    /// to read. The caller may reset the count.
     pub cost: usize,
     /// Sub-entries that are larger than this when decompressed are skipped.
     plain_bytes_max: usize,
@@ -362,8 +369,8 @@ impl Unpacker {
             .checked_sub(1)
     }
 
-    /// The claimed size, after decompression, of the sub-entry that holds message `nth`; 0 if that
-    /// message is not compressed.
+    /// The decompressed size that the publisher claims for the sub-entry that holds message `nth`;
+    /// 0 if that message is not compressed.
     pub fn plain_bytes_around(&self, nth: u32) -> usize {
         let Some(index) = self.entry_index(nth) else {
             return 0;
@@ -400,8 +407,9 @@ impl Unpacker {
     ///
     /// # Errors
     ///
-    /// If the message does not exist or is skipped, the number at which to try again: that of the
-    /// next entry's first message, or `u32::MAX` after the last entry.
+    /// If the message does not exist or is skipped, returns the message number at which to try
+    /// again. That is the number of the next entry's first message, or `u32::MAX` after the last
+    /// entry.
     pub fn message(&mut self, nth: u32) -> Result<(Bytes, &[u8]), u32> {
         let index = self.entry_index(nth).ok_or(u32::MAX)?;
         let next_entry = self.entries.get(index + 1);

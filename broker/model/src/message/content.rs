@@ -1,4 +1,7 @@
 //! Converts a stored message to what its consumer receives.
+//!
+//! A *publish payload* is the encoded record in which a queue stores a published message.
+//! *Annotations* are what the broker adds to a message; consumers see them as headers.
 
 use std::borrow::Cow;
 
@@ -17,12 +20,14 @@ pub struct Attempt {
     pub is_redelivered: bool,
     /// The number of failed deliveries, in this queue and earlier ones.
     pub failed: u32,
-    /// The delivery counts of a quorum queue, or the offset in a stream.
+    /// What the queue adds to this delivery: a quorum queue's delivery counts, or the message's
+    /// offset in a stream.
     pub annotation: Option<DeliveryAnnotation>,
 }
 
-/// A stored message with its annotations, and with those that its queue's type adds: delivery
-/// counts for quorum queues, the offset for streams.
+/// A stored message as a consumer is to get it. It has the message's own annotations, and those
+/// that the queue adds for this delivery: delivery counts for quorum queues, the offset for
+/// streams.
 pub struct Content<'a> {
     /// The name of the exchange to which the message was published.
     pub exchange: &'a [u8],
@@ -36,8 +41,8 @@ pub struct Content<'a> {
 }
 
 impl<'a> Content<'a> {
-    /// Decodes a publish payload that does not come from a queue's delivery. `sent_ms` is the
-    /// current time, if the consumer gets it as a header.
+    /// Decodes a stored message record on its own, without the state of a delivery by a queue.
+    /// `sent_ms` is the current time, if the consumer gets it as a header.
     ///
     /// # Errors
     ///

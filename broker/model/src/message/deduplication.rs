@@ -13,12 +13,13 @@ use crate::types::{Table, Value, short_str};
 
 /// The argument that turns de-duplication on.
 pub const ENABLED: &str = "x-message-deduplication";
-/// The header with the key, and the argument that names another header.
+/// The name of the default header with a message's de-duplication key. The argument that selects
+/// another header has the same name.
 pub const HEADER: &str = "x-deduplication-header";
-/// The argument with the milliseconds for which a key is remembered, and the header that overrides
-/// it for one message.
+/// The name of the argument that says for how many milliseconds a key is remembered. A header of
+/// the same name overrides it for one message.
 pub const TTL: &str = "x-cache-ttl";
-/// The argument with the most keys to remember.
+/// The name of the argument that limits the number of remembered keys.
 pub const SIZE: &str = "x-cache-size";
 
 /// The default cache size if keys have a TTL. It is large, so that keys are not evicted early.

@@ -4,6 +4,10 @@
 //! A message stays as its publisher has encoded it. AMQP 0-9-1's encoding is that of
 //! [`crate::types`], which routing and operators use. Every other format is converted from and to
 //! that one, by a module such as `amqp10/convert.rs`.
+//!
+//! A *publish payload* is the encoded record in which a queue stores a published message. A
+//! *bundle* is one such record with several messages, which a publisher of the stream protocol has
+//! sent together.
 
 use std::borrow::Cow;
 
@@ -77,7 +81,8 @@ impl Head {
         }
     }
 
-    /// Creates the head of a [bundle](super::bundle), whose properties are its filter values.
+    /// Creates the head of a [bundle](super::bundle), a batch of stream protocol messages.
+    /// `properties` are the encoded filter values of the bundle's entries.
     pub(super) fn from_bundle(properties: Bytes) -> Self {
         let attributes = MessageAttributes {
             persistent: true,
@@ -92,8 +97,8 @@ impl Head {
         }
     }
 
-    /// Copies what is needed after routing, so that it does not keep the socket's read buffer in
-    /// memory.
+    /// Copies the parts of the head that are still needed after routing, so that the copy does not
+    /// keep the socket's read buffer in memory. The user id and the encoded headers are left out.
     pub fn detach(&self) -> Self {
         let properties = Bytes::copy_from_slice(&self.properties);
         let mut attributes = self.attributes.clone();
@@ -118,15 +123,17 @@ impl Head {
         }
     }
 
-    /// Decodes the properties that consumers see; none if they are malformed. The conversion of an
-    /// AMQP 1.0 message depends on the kind of its `body`.
+    /// Decodes the properties that consumers see; they are empty if the encoded ones are malformed.
+    /// `body` is needed because the conversion of an AMQP 1.0 message depends on the kind of its
+    /// body.
     pub fn decode(&self, body: &[Bytes]) -> Properties {
         let first_part = body.first().map_or(&[][..], |part| part);
         properties(self.format, self.stored_properties(), first_part).unwrap_or_default()
     }
 
-    /// The encoded properties and the headers, as exchanges read them. Adds the cost of a
-    /// conversion to `work`.
+    /// The message's encoded properties and its decoded headers, as exchanges need them for
+    /// routing. If the message has to be converted from another protocol, the cost of that is added
+    /// to `work`.
     pub fn for_routing(&self, body: &[Bytes], work: &mut u32) -> (Bytes, Option<Table>) {
         if !needs_conversion(self.format) {
             // Malformed headers were refused when the properties were read.
@@ -196,8 +203,9 @@ pub fn is_bundle(payload: &[u8]) -> bool {
     payload.first() == Some(&(Format::Bundle as u8))
 }
 
-/// Builds the publish payload for one `message` of a bundle. If it is not a valid AMQP 1.0 message,
-/// its bytes become the body of a message without properties.
+/// Builds a stored message record (a publish payload) for one `message` out of a stream publisher's
+/// bundle. If `message` is not a valid AMQP 1.0 message, its bytes become the body of a message
+/// without properties.
 pub(super) fn unbundled(bundle: &Stored<'_>, message: &Bytes) -> Bytes {
     let sections = Sections::read(message).ok();
     let (format, properties, body) = match sections {
@@ -231,7 +239,8 @@ pub(super) fn unbundled(bundle: &Stored<'_>, message: &Bytes) -> Bytes {
     payload.freeze()
 }
 
-/// The message's MQTT envelope, if it was published with MQTT.
+/// The message's MQTT attributes, such as its QoS and its publisher's client id; `None` unless it
+/// was published with MQTT.
 #[inline]
 pub(crate) fn native_envelope<'a>(stored: &Stored<'a>) -> Option<mqtt::stored::Envelope<'a>> {
     if stored.format != Format::Mqtt {
@@ -257,8 +266,9 @@ pub(crate) fn sections<'a>(stored: &Stored<'a>) -> (Cow<'a, [u8]>, usize) {
     }
 }
 
-/// Calls `read` with the sections before the body of a publish payload, whatever its format, and
-/// with its priority. `None` if the payload is malformed.
+/// Calls `read` with a stored message's AMQP 1.0 sections before the body, and with the message's
+/// priority. A message in another format is converted first. Returns `None` if `payload` is
+/// malformed.
 pub fn with_sections<T>(
     payload: &[u8],
     read: impl FnOnce(&Sections<'_>, Option<u8>) -> T,

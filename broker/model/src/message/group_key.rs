@@ -1,7 +1,8 @@
 //! Finds the key that says to which message group a message belongs.
 //!
-//! Queues do this while they apply their logs, so the result for a stored message must be the same
-//! in every build.
+//! A *message group* consists of the messages of a queue that have the same key. Queues compute the
+//! keys while they apply their logs, so the key of a stored message must be the same in every
+//! build.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,10 +15,12 @@ use crate::amqp10::{self, sections::Property};
 use crate::types::short_str::LEN_MAX;
 use crate::types::{Value, term};
 
-/// The most bytes of a key. A longer one keeps its beginning, and ends with a digest of the whole.
+/// The most bytes of a message group's key. A longer value is shortened to its beginning, followed
+/// by a digest of the whole value.
 const KEY_LEN_MAX: usize = 128;
 
-/// The part of a message that is its key: a value of `x-message-group-by`.
+/// The part of a message that decides its message group, as the argument `x-message-group-by`
+/// selects it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupBy {
     /// The routing key with which the message was published.
@@ -67,8 +70,8 @@ impl fmt::Display for GroupBy {
 }
 
 impl GroupBy {
-    /// The key of the message in a publish payload; empty if it has none. A number is the same key
-    /// as its digits.
+    /// The message group key of the stored message in `payload`; empty if the message has none. A
+    /// number gives the same key as the text of its digits.
     pub fn key(&self, payload: &[u8]) -> Box<str> {
         Message::read(payload)
             .ok()

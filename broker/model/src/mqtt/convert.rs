@@ -1,6 +1,9 @@
 //! Converts a message's properties between MQTT and both versions of AMQP, by RabbitMQ's rules.
 //!
 //! No conversion fails: what has no counterpart is left out.
+//!
+//! An MQTT message's *envelope* is everything that is stored of it besides its topic and its
+//! payload. The *forwarded* properties are those that pass from a publisher to subscribers.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -30,8 +33,8 @@ const CORRELATION_HEADER: &str = "x-correlation-id";
 /// The Content Type of a payload that consists of encoded AMQP 1.0 sections.
 const ENCODED: &str = "message/vnd.rabbitmq.amqp";
 /// The most User Properties that are converted; further ones are left out. Exchanges and queues
-/// convert a message in one step, and this keeps the result below the number of values that the
-/// head of an AMQP 1.0 message may have.
+/// convert a message without yielding, so the work must be bounded. The limit also keeps the result
+/// below the number of values that an AMQP 1.0 message may have before its body.
 const USER_PROPERTIES_MAX: usize = 1 << 14;
 
 /// The first User Property of each name, in their order.
@@ -146,7 +149,8 @@ pub(crate) fn to_sections(envelope: Envelope<'_>, payload_len: usize) -> BytesMu
 }
 
 /// Converts an AMQP 0-9-1 message's properties to the encoded MQTT properties for a subscriber.
-/// `published` are the same properties, encoded: only they keep a correlation id that is not UTF-8.
+/// `published` has the same properties in encoded form, because only that form keeps a correlation
+/// id that is not UTF-8.
 pub(crate) fn from_properties(
     properties: &Properties,
     published: &Bytes,

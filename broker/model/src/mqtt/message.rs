@@ -27,8 +27,8 @@ pub struct Incoming<'a> {
 }
 
 impl Incoming<'_> {
-    /// Encodes the attributes as the head of a stored message. `exchange` and `topics` are needed
-    /// to convert a Response Topic.
+    /// Encodes the attributes as the part of a stored message that precedes its body. `exchange`
+    /// and `topics` are needed to convert a Response Topic to an exchange and a routing key.
     pub fn head(&self, exchange: &str, topics: Mapping) -> Head {
         let forwarded = Forwarded(&self.properties.forwarded);
         let reply_key = forwarded
@@ -77,8 +77,8 @@ pub struct Outgoing {
 impl Outgoing {
     /// Converts a stored message for an MQTT subscriber.
     ///
-    /// `age_ms` returns the milliseconds that have passed since a time, or 0 if they are unknown.
-    /// It is only called for a message that expires.
+    /// `age_ms` takes a time in milliseconds since 1970, and returns the milliseconds that have
+    /// passed since then, or 0 if that is unknown. It is only called for a message that expires.
     pub fn from_content(content: &Content<'_>, topics: Mapping, age_ms: fn(u64) -> u64) -> Self {
         match format::native_envelope(&content.message.stored) {
             Some(envelope) => Self::from_mqtt(content, envelope, age_ms),
@@ -123,8 +123,9 @@ impl Outgoing {
         if let Some(ttl_ms) = stored.ttl_ms
             && !annotations.is_expiration_removed
         {
-            // Only an interceptor records when such a message has arrived, and its node's clock may
-            // have been wrong. So a second is always left, and only the queue lets it expire.
+            // Only a message interceptor records when such a message has arrived, and the clock of
+            // its node may have been wrong. So at least a second is always left here, and only the
+            // queue decides that the message has expired.
             let received_ms = annotations.received_ms.unwrap_or(0);
             expiry_s = Some(seconds_left(ttl_ms, received_ms, age_ms).max(1));
         }

@@ -96,7 +96,8 @@ impl<'a> Forwarded<'a> {
     }
 }
 
-/// Takes one forwarded property off the front of `input`.
+/// Takes one encoded property off the front of `input`. It must be one of those that pass from a
+/// publisher to subscribers.
 fn take_property<'a>(input: &mut &'a [u8]) -> Option<EncodedProperty<'a>> {
     let id = *input.split_off_first()?;
     let name = if id == USER_PROPERTY {

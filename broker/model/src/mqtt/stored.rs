@@ -5,7 +5,8 @@
 //!            [exchange:string routing_key:string if HAS_REPLY] forwarded
 //! ```
 //!
-//! The lowest two flags are the QoS. Numbers and strings are encoded as in MQTT.
+//! The lowest two bits of the flags are the QoS. `forwarded` are the encoded MQTT properties that
+//! pass from the publisher to subscribers. Numbers and strings are encoded as in MQTT.
 
 use bytes::{Buf as _, Bytes};
 
@@ -28,8 +29,8 @@ pub(crate) struct Envelope<'a> {
     pub retain: bool,
     pub client_id: &'a [u8],
     pub expiry: Option<Expiry>,
-    /// The exchange and the routing key for the Response Topic. They are stored because queues know
-    /// no MQTT settings.
+    /// The exchange and the routing key for the Response Topic. They are stored because queues do
+    /// not know the MQTT settings that are needed to derive them.
     pub reply: Option<(&'a str, &'a str)>,
     pub forwarded: Forwarded<'a>,
 }

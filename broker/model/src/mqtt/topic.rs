@@ -13,13 +13,15 @@ const VERSION_DOT: &str = "___";
 /// How topics become routing keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mapping {
-    /// As in RabbitMQ: `/` and `.` both become `.`, which comes back as `/`.
+    /// As in RabbitMQ: both `/` and `.` in a topic become `.` in the routing key, and every `.` is
+    /// converted back to `/`.
     #[default]
     Plain,
     /// For Sparkplug: the dot of a first level such as `spBv1.0` is `___` in the routing key.
     /// Everything else is mapped as with `Plain`.
     Sparkplug,
-    /// Every topic comes back as it was: `.`, `*` and `%` are percent-encoded in the routing key.
+    /// The lossless mapping: `.`, `*` and `%` are percent-encoded in the routing key, so every
+    /// topic is converted back exactly as it was.
     Exact,
 }
 

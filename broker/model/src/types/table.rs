@@ -25,8 +25,8 @@ pub const VALUES_MAX: usize = 4_096;
 #[derive(Debug, Clone, Default)]
 pub struct Table(pub Vec<(ShortStr, Value)>);
 
-/// An encoded table, for long-term storage: many small fields take forty times as much memory when
-/// decoded.
+/// A field table that is kept in its encoded form to save memory. Many small fields take forty
+/// times as much memory when they are decoded.
 #[derive(Clone, Debug, Default)]
 pub struct PackedTable(Bytes);
 

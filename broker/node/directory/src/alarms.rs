@@ -43,7 +43,8 @@ const INTERVAL_IN_ALARM: Duration = Duration::from_millis(250);
 const FILL_RATE_MAX: u64 = 2 << 30;
 /// The disk alarm is raised early, leaving this many seconds of writes above the limit.
 const WRITE_MARGIN_S: u64 = 2;
-/// Limits the extra free space that a high write rate requires to 1/8 of the file system.
+/// The extra free space that a high write rate requires is at most the file system's size divided
+/// by this.
 const WRITE_MARGIN_PART: u64 = 8;
 /// After this time without a report, a node's alarm ends: the node is down or cut off.
 const REPORT_TIMEOUT_MS: u64 = 10_000;
@@ -219,7 +220,7 @@ struct State {
     write_rate: WriteRate,
     /// Space that must be free in addition to `disk_free`, because of the write rate.
     disk_margin: u64,
-    /// The alarms that an operator has raised.
+    /// The alarms that an operator has forced on, whatever the node measures.
     forced: ActiveAlarms,
     by_node: AlarmsByNode,
     usage: Usage,
@@ -406,7 +407,7 @@ pub struct Changes {
     pub cluster: Option<ActiveAlarms>,
 }
 
-/// Measures this node's resources periodically.
+/// Measures this node's memory and free disk space periodically, and works out the alarms.
 pub struct Watch {
     alarms: Arc<Alarms>,
     reserve: Reserve,
@@ -479,8 +480,9 @@ fn log_cluster_alarms(alarms: ActiveAlarms) {
     }
 }
 
-/// Keeps telling the Raft groups how much space the disk has left, and calls `give_way` for each
-/// group that has to free some. Never returns.
+/// Periodically tells the Raft groups how much disk space is left. Calls `give_way` for each group
+/// that has to free space, by dropping log entries that it only keeps for other replicas. Never
+/// returns.
 ///
 /// This task runs from the node's start, while [`Watch`] only runs when the node serves clients.
 pub async fn share_disk(

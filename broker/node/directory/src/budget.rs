@@ -18,19 +18,20 @@ use crate::metrics::METRICS;
 /// into shares.
 const COUNTED_MIN: usize = 64 << 10;
 
-/// What a node's [`NodeMemory`] is for.
+/// The kinds of memory that a node limits. Each has a [`NodeMemory`] of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Budget {
-    /// What clients have sent and queues have not applied, whole or in part.
+    /// Input from clients, whether complete messages or parts, that queues have not applied yet.
     Input,
     /// Publishes on their way to queues. [`Budget::Input`] counts the same bytes.
     InFlight,
-    /// What clients have not read.
+    /// Output that clients have not read yet.
     Output,
     /// Channels, consumers, unsettled deliveries and cached routes.
     Channels,
-    /// What only makes deliveries faster: the copies of their indexes that leaders need for early
-    /// deliveries, and the large sub-entries that streams have decompressed.
+    /// Memory that only makes deliveries faster: the copies of their indexes that leaders need to
+    /// deliver messages before the commit, and the large sub-entries that streams have
+    /// decompressed.
     Previews,
     /// The messages that transient queues have not paged out.
     Transient,
@@ -83,7 +84,8 @@ impl NodeMemory {
         )
     }
 
-    /// Creates the count of one of this process's budgets, which operators can see.
+    /// Creates the counter for one of this process's memory budgets, with a limit of `max` bytes.
+    /// Operators see its usage and limit in the metrics.
     pub fn of(budget: Budget, max: usize) -> Self {
         let limit = METRICS.budget_limit.with_label_values(&[budget.name()]);
         limit.set(i64::try_from(max).unwrap_or(i64::MAX));
@@ -128,7 +130,7 @@ impl Inner {
     }
 }
 
-/// One connection's part of [`NodeMemory`]. Dropping it gives everything back.
+/// What one connection holds of a [`NodeMemory`] budget. Dropping it gives everything back.
 #[derive(Debug)]
 pub struct HeldMemory {
     node: NodeMemory,
@@ -136,7 +138,7 @@ pub struct HeldMemory {
 }
 
 impl HeldMemory {
-    /// Creates a part of `node` that holds nothing yet.
+    /// Starts counting one connection's use of the budget `node`, at 0 bytes.
     pub fn new(node: NodeMemory) -> Self {
         Self { node, bytes: 0 }
     }

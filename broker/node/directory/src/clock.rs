@@ -10,6 +10,9 @@
 //! what follows: the offset to the agreed time, from which queues derive theirs
 //! (`cluster/src/group/clock.rs`), and which nodes are *skewed*. Those hand the queues that they
 //! lead to other replicas, see `queue/placement.rs`.
+//!
+//! The *agreed time* is the one on which most nodes' clocks agree. A node is skewed if its clock is
+//! far from that. A *correction* is a forward jump of the agreed time.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -29,8 +32,9 @@ pub const QUERY_INTERVAL_MS: u64 = 5_000;
 const SLEW_DIVISOR: i64 = 100;
 /// How often the wall clock is sampled, in milliseconds.
 const SAMPLE_MS: u64 = 100;
-/// A wall clock that is this many milliseconds off, or more, has been set. That is logged, and the
-/// node's clock does not follow, because deadlines would come early for a hundred times as long.
+/// If the wall clock differs from the node's clock by this many milliseconds or more, it is taken
+/// to have been set. That is logged, and the node's clock does not follow: slewing would take a
+/// hundred times as long as the difference, and deadlines would come early all that time.
 const JUMP_MS: u64 = 60_000;
 
 /// The system's uptime in milliseconds when this node's [`Clock`] was started (on first use), and
@@ -41,11 +45,12 @@ static CLOCK: LazyLock<(u64, Clock)> = LazyLock::new(|| (up_ms(), Clock::new(wal
 /// of this.
 const ROUND_TRIP_MAX_MS: u64 = 1_000;
 
-/// How far the agreed time is ahead of this node's clock. The node's directory keeps it up to date.
+/// How far the time that most nodes agree on is ahead of this node's clock. The node's directory
+/// keeps it up to date.
 pub static OFFSET: LazyLock<SharedClockOffset> = LazyLock::new(SharedClockOffset::disputed);
 
-/// The time that a majority of the nodes agrees on, in milliseconds since 1970; `None` until one
-/// has.
+/// The time that a majority of the nodes agrees on, in milliseconds since 1970; `None` until there
+/// is such a majority.
 pub fn agreed_ms() -> Option<u64> {
     match OFFSET.get() {
         ClockOffset::Agreed(offset_ms) => Some(own_ms().saturating_add_signed(offset_ms)),
@@ -53,8 +58,8 @@ pub fn agreed_ms() -> Option<u64> {
     }
 }
 
-/// How many milliseconds have passed since the agreed time `since_ms`, without corrections. 0 while
-/// no time is agreed.
+/// How many milliseconds have passed since `since_ms`, a value of the cluster's agreed time.
+/// Forward jumps of the agreed time do not count. 0 while no time is agreed.
 pub fn age_ms(since_ms: u64) -> u64 {
     let now_ms = agreed_ms().unwrap_or(0);
     now_ms.saturating_sub(OFFSET.corrected_ms(since_ms))
@@ -72,8 +77,8 @@ pub fn own_ms() -> u64 {
     let passed_ms = up_ms().saturating_sub(*start_ms);
     match OFFSET.get() {
         ClockOffset::Agreed(0) => clock.read(passed_ms, wall_ms),
-        // A wall clock that no majority agrees with may be repaired. Slewing towards it would move
-        // the other times too.
+        // A wall clock that no majority agrees with may be repaired later. Slewing towards it then
+        // would also move the times that are derived from this clock.
         ClockOffset::Agreed(_) | ClockOffset::Disputed { .. } => clock.time(passed_ms),
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! A panic anywhere else ends the process: see [`fatal`](crate::fatal). A caller that contains a
 //! panic must drop or rebuild all state that the failed call could have left inconsistent.
+//!
+//! To *contain* a panic is to catch it, so that the process goes on.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -17,7 +19,7 @@ thread_local! {
     static LOCATION: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// A panic that was contained.
+/// A panic that was caught, so that it ends only a part of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Panic {
     /// The panic's message.

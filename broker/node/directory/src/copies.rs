@@ -1,8 +1,10 @@
-//! Decides which entries a node may give up if it has no room to rebuild its store.
+//! Decides which log entries a node may drop, because other nodes have copies, if it has no disk
+//! space to rebuild its store.
 //!
-//! The node does not run while it asks. All other nodes must run, have read their whole stores
-//! without a fault, and have whole replicas. The node that has asked is not whole until it has
-//! fetched what it gave up. So only one node at a time gets that answer, which is also a promise to
+//! The node does not run while it asks the others. All other nodes must run, have read their entire
+//! stores without a fault, and have *whole* replicas: ones that run, have not lost their log, and
+//! are not repairing it. The replicas of the node that has asked are not whole until it has fetched
+//! what it dropped. So only one node at a time gets a positive answer, which is also a promise to
 //! keep the copies.
 
 use serde::{Deserialize, Serialize};
@@ -11,7 +13,8 @@ use warren_machines::metadata::Catalog;
 
 use crate::directory::Replica;
 
-/// The other replicas of a queue that has one on the asking node.
+/// How far the other replicas of one queue have copies of its log entries. It is for a node that
+/// has a replica too, and asks whether it may drop entries.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Copies {
     group: GroupId,
@@ -31,7 +34,7 @@ pub enum Verdict {
     Damaged,
 }
 
-/// Why the other nodes cannot vouch for their copies.
+/// Why the other nodes cannot guarantee that they have copies of a node's log entries.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// A replica does not run, may have lost its log, or is repairing it.
@@ -43,12 +46,14 @@ pub enum Error {
     NoAnswer { node: String },
 }
 
-/// Returns the copies of all queues that have a replica on the node `asking`, by ascending group.
-/// `describe_replica` describes a group's replica on a node, if that replica runs.
+/// For each queue with a replica on the node `asking`, returns how far the other replicas have its
+/// entries, by ascending group id. `describe_replica` describes a group's replica on a node, if
+/// that replica runs.
 ///
 /// # Errors
 ///
-/// Fails if one of the other replicas of such a queue is not whole.
+/// Fails if one of the other replicas of such a queue does not run, may have lost its log, or is
+/// repairing it.
 pub fn find(
     catalog: &Catalog,
     asking: NodeId,

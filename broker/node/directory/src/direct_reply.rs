@@ -113,7 +113,7 @@ pub struct AcceptedReply {
     pub guard: CountGuard,
 }
 
-/// Keeps a reply's bytes in a counter until the guard is dropped.
+/// Adds a direct reply's bytes to a counter, and subtracts them when the guard is dropped.
 #[derive(Debug)]
 pub struct CountGuard {
     count: Arc<AtomicUsize>,
@@ -192,7 +192,7 @@ impl Registry {
     }
 }
 
-/// Removes the channel from the registry when it is dropped.
+/// A channel's entry in the registry of direct reply consumers. Dropping it removes the entry.
 #[derive(Debug)]
 pub struct Registration {
     registry: Arc<Registry>,
@@ -205,7 +205,8 @@ impl Drop for Registration {
     }
 }
 
-/// A session's access to the registry, to register its channels.
+/// A session's access to the node's registry of direct reply consumers, to register its channels
+/// there.
 #[derive(Debug, Default)]
 pub struct RegistryHandle {
     registry: Arc<Registry>,

@@ -1,5 +1,5 @@
-//! Where everything is: the mailboxes of this node's actors and sessions, and which node leads each
-//! queue.
+//! The *directory* says where everything is: it has the mailboxes of this node's actors and
+//! sessions, and knows which node leads each queue.
 //!
 //! Sessions consult it when they first use a queue and when a leader changes, not for each message:
 //! they cache the [`Leader`] and are notified of every change. Only direct replies, which have no
@@ -9,6 +9,12 @@
 //! update may arrive twice. The crate `warren-replicas` decides which replicas are on this node.
 //! Two protocols between nodes build on the directory: `directory/session_ends.rs` ends sessions,
 //! and `directory/replies.rs` forwards direct replies.
+//!
+//! A *session* is the broker's state for one client, whatever its protocol. It *watches* a queue if
+//! it has subscribed to the queue's leader changes. A *group* is a queue or the metadata,
+//! identified by the id of its Raft group. An *incarnation* is one lifetime of a node's process. A
+//! *peer link* is the connection to another node. A *dormant* replica is an idle one without a
+//! running actor. A node is *sick* if its disk hangs or is far slower than the majority's.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,9 +65,9 @@ pub use round::Round;
 pub use running::{PeerChanges, Running};
 use session_ends::PendingEnds;
 
-/// How many queues may work for one session at a time. What another client sends waits behind all
-/// of them on each thread, for about a tenth of a second. With fewer, a fanout would wait for the
-/// disks and not for the processors.
+/// How many queues may have one session's commands in flight at a time. On each thread, what
+/// another client sends waits behind all of those queues, for about a tenth of a second. With
+/// fewer, a fanout would be limited by the disks and not by the processors.
 pub const FANOUT_WIDTH: usize = 256;
 
 /// Events for a connection's actor that do not come from its socket.
@@ -70,21 +76,23 @@ pub const FANOUT_WIDTH: usize = 256;
 pub enum SessionEvent {
     /// Confirms, answers and deliveries from a queue's leader.
     Events(Events),
-    /// An inbox's messages, and the positions of those that match the session's subscriptions.
+    /// A batch of messages from the node's MQTT inbox, and the positions of those that match the
+    /// session's subscriptions.
     Round(Arc<Round>, Vec<u32>),
-    /// The leader of a watched queue changed, or what was sent to it may have been lost.
+    /// The leader of a queue that the session uses has changed, or what was sent to that leader may
+    /// have been lost.
     Leader {
         /// The queue's group.
         group: GroupId,
         /// The queue's current leader.
         leader: Leader,
     },
-    /// Most replicas of a watched queue have crashed, and stay down.
+    /// Most replicas of a queue that the session uses have crashed, and stay down.
     QueueCrashed {
         /// The queue's group.
         group: GroupId,
     },
-    /// A watched queue was deleted.
+    /// A queue that the session uses was deleted.
     QueueGone {
         /// The queue's group.
         group: GroupId,
@@ -154,7 +162,7 @@ pub struct Directory {
     running: Running,
     backups: BackupLeases,
     /// Whether this node's view of the metadata has everything that was committed before this
-    /// incarnation started.
+    /// process started.
     up_to_date: AtomicBool,
     stopping: AtomicBool,
     sessions: Mutex<FxHashMap<u64, MailboxRef<SessionEvent>>>,
@@ -164,6 +172,7 @@ pub struct Directory {
     liveness: RwLock<FxHashMap<NodeId, NodeLiveness>>,
     /// The nodes whose disks hang, or are far slower than the majority's.
     sick: RwLock<BTreeMap<NodeId, Sickness>>,
+    /// What this node has concluded about the clocks of the cluster's nodes.
     clocks: clocks::Clocks,
     replies: Arc<Registry>,
     statistics: Arc<Statistics>,
@@ -172,16 +181,17 @@ pub struct Directory {
     bounds: Bounds,
 }
 
-/// Whether a node is down, and watermarks for its ended incarnations and sessions.
+/// Whether another node is down, and up to which number its incarnations (process lifetimes) and
+/// sessions have ended.
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeLiveness {
-    /// Incarnations up to this one have a successor. That is the only proof of their end that needs
-    /// no majority.
+    /// The node's incarnations (process lifetimes) up to this one were replaced by a restart. That
+    /// is the only proof of their end that needs no majority.
     replaced_up_to: u64,
     /// According to the failure detector's latest report, the node cannot be reached.
     is_down: bool,
-    /// Incarnations up to this one are marked down in the metadata. One that was only partitioned
-    /// may return.
+    /// The node's incarnations (process lifetimes) up to this one are marked down in the metadata.
+    /// One that was only partitioned may return.
     marked_down_up_to: u64,
     last_marked_alive: AliveMark,
 }
@@ -193,7 +203,8 @@ impl NodeLiveness {
     }
 }
 
-/// The metadata's record that an incarnation is alive. Later marks compare as greater.
+/// The metadata's record that an incarnation (a process lifetime) of a node is alive. Later records
+/// compare as greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct AliveMark {
     incarnation: u64,
@@ -222,7 +233,7 @@ struct GroupRecord {
 }
 
 impl Directory {
-    /// An empty directory for an incarnation of this node.
+    /// Creates an empty directory for this process of the node.
     pub fn new(
         node_incarnation: NodeIncarnation,
         view: View,
@@ -260,7 +271,8 @@ impl Directory {
             .map_or_else(|| node.to_string(), |known| known.name.clone())
     }
 
-    /// Sets the budget for the previews of all leaders on this node. By default there is no limit.
+    /// Sets the memory budget for previews: the copies of their state machines that this node's
+    /// leaders keep to deliver messages before the commit. By default there is no limit.
     pub fn with_previews(self, previews: NodeMemory) -> Self {
         Self { previews, ..self }
     }
@@ -275,7 +287,8 @@ impl Directory {
         self.bounds
     }
 
-    /// The memory budget for the previews of all leaders on this node.
+    /// The memory budget for previews: the copies of their state machines that this node's leaders
+    /// keep to deliver messages before the commit.
     pub fn previews(&self) -> &NodeMemory {
         &self.previews
     }
@@ -290,7 +303,7 @@ impl Directory {
         self.node
     }
 
-    /// This node's current incarnation.
+    /// This node's current incarnation: the number of its process, which grows with each restart.
     pub fn incarnation(&self) -> u64 {
         self.incarnation
     }
@@ -322,7 +335,7 @@ impl Directory {
         self.sessions.lock().remove(&session.id);
     }
 
-    /// Whether the session is open in this incarnation of this node.
+    /// Whether the session belongs to this process, and is still open.
     pub fn has_session(&self, session: SessionId) -> bool {
         self.session_mailbox(session).is_some()
     }
@@ -335,20 +348,22 @@ impl Directory {
         self.sessions.lock().get(&session.id).cloned()
     }
 
-    /// Whether `session` was opened by this incarnation of this node. It may have ended since.
+    /// Whether `session` was opened by this process of this node. It may have ended since.
     fn is_local_session(&self, session: SessionId) -> bool {
         session.node == self.node && session.incarnation == self.incarnation
     }
 
-    /// Records the failure detector's latest report on a node. If the node has restarted since the
-    /// report before, returns the incarnation up to which all have ended.
+    /// Records the failure detector's latest report on a node. If the node is down, forgets that it
+    /// leads any replicated queue. If the node has restarted since the report before, returns the
+    /// incarnation up to which all its processes have ended.
     pub fn update_peer_state(&self, node: NodeId, state: PeerState) -> Option<u64> {
         let replaced_up_to = state.incarnation().saturating_sub(1);
         let mut nodes = self.liveness.write();
         let liveness = nodes.entry(node).or_default();
         liveness.is_down = !state.is_up();
         let previous = std::mem::replace(&mut liveness.replaced_up_to, replaced_up_to);
-        // `leader_is` takes this lock while it holds that of the groups.
+        // Released first, to avoid a deadlock: `leader_is` takes this lock while it holds that of
+        // the groups.
         drop(nodes);
 
         if !state.is_up() {
@@ -389,7 +404,7 @@ impl Directory {
         liveness.last_marked_alive = liveness.last_marked_alive.max(mark);
     }
 
-    /// Each node's latest incarnation that counts as ended.
+    /// Each node's latest incarnation (process lifetime) that counts as ended.
     pub fn ended_incarnations(&self) -> Vec<(NodeId, u64)> {
         let nodes = self.liveness.read();
         nodes
@@ -411,8 +426,8 @@ impl Directory {
         &self.events
     }
 
-    /// Whether the session counts as ended because its node went down. Nothing would clean up state
-    /// that is created for it now.
+    /// Whether the session counts as ended because its node went down. No state must be created for
+    /// such a session, because nothing would clean it up.
     pub fn has_ended(&self, session: SessionId) -> bool {
         let nodes = self.liveness.read();
         let Some(liveness) = nodes.get(&session.node) else {
@@ -424,8 +439,8 @@ impl Directory {
         session.incarnation <= liveness.ended_up_to() || predates_rejoin
     }
 
-    /// The mailboxes of all open sessions, and the next session number, which is greater than all
-    /// of theirs.
+    /// The mailboxes of all open sessions, and the next session number, which is greater than the
+    /// numbers of all those sessions.
     pub fn session_mailboxes(&self) -> (Vec<MailboxRef<SessionEvent>>, u64) {
         let sessions = self.sessions.lock();
         let mailboxes = sessions.values().cloned().collect();
@@ -525,8 +540,8 @@ impl Directory {
         }
     }
 
-    /// Sends one batch of a session's commands to the queue's leader. If that is unknown, asks the
-    /// replicas who leads.
+    /// Sends one batch of a session's commands to the queue's leader. If the leader is unknown,
+    /// asks the replicas who leads, and returns an error.
     pub fn send(&self, group: GroupId, leader: &Leader, batch: Bytes) -> Result<(), NotSent> {
         match leader {
             Leader::Unknown => {
@@ -592,7 +607,8 @@ impl Directory {
         self.groups.lock().get(&group)?.mailbox.clone()
     }
 
-    /// The actors that are told when another node changes.
+    /// The set of this node's running queue and metadata actors, which are told when another node's
+    /// state changes.
     pub fn running(&self) -> &Running {
         &self.running
     }
@@ -639,8 +655,8 @@ impl Directory {
         entry.leader_epoch = leader_epoch;
 
         if self.is_down(leader) && self.home_node(group).is_none() {
-            // No further report would come if that node stayed away, so the sessions must go on
-            // asking who leads.
+            // The leader is not recorded. No further report would come if its node stayed away, so
+            // the sessions must go on asking who leads.
             tracing::debug!(group, "a leader is reported whose node is down");
             if entry.leader.is_some() {
                 self.clear_leader(group, entry);
@@ -698,8 +714,8 @@ impl Directory {
         }
     }
 
-    /// Clears the leader of the groups that an unreachable or sick node led. Their sessions ask for
-    /// the next leader.
+    /// Forgets that `node` leads any replicated queue, because it is unreachable or its disk is too
+    /// slow. The sessions that use those queues then ask for the next leader.
     fn clear_leaderships_of(&self, node: NodeId) {
         let mut groups = self.groups.lock();
         for (group, entry) in groups.iter_mut() {
@@ -709,8 +725,8 @@ impl Directory {
         }
     }
 
-    /// Tells the sessions of the queues that `node` leads to resend, because messages on its peer
-    /// link may have been lost.
+    /// Tells the sessions of the queues that `node` leads to resend their batches, because messages
+    /// on the connection to that node may have been lost.
     pub fn peer_link_reset(&self, node: NodeId) {
         self.pending_ends.reset_backoff();
         let groups = self.groups.lock();
@@ -729,8 +745,8 @@ impl Directory {
         self.groups.lock().remove(&group)?.mailbox
     }
 
-    /// Tells the sessions that watch a queue that it was deleted. The published catalog must say so
-    /// already.
+    /// Tells the sessions that watch a queue that it was deleted. The metadata that sessions see
+    /// must already show the deletion.
     pub fn queue_ended(&self, group: GroupId) {
         let watchers = self
             .groups
@@ -776,7 +792,7 @@ impl Directory {
     }
 
     /// Records that this node's view of the metadata has everything that was committed before this
-    /// incarnation started.
+    /// process started.
     pub fn caught_up(&self) {
         self.up_to_date.store(true, Ordering::Release);
     }
@@ -786,13 +802,14 @@ impl Directory {
         self.up_to_date.load(Ordering::Acquire)
     }
 
-    /// Records that this incarnation ends as soon as its transient queues have handed their dead
-    /// letters on.
+    /// Records that the node is shutting down, and only waits until its transient queues have
+    /// forwarded their dead-lettered messages.
     pub fn set_stopping(&self) {
         self.stopping.store(true, Ordering::Release);
     }
 
-    /// Whether this incarnation only waits for its transient queues to hand their dead letters on.
+    /// Whether the node is shutting down, and only waits until its transient queues have forwarded
+    /// their dead-lettered messages.
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
     }
@@ -851,8 +868,8 @@ impl Directory {
         }
     }
 
-    /// Queues an envelope on the peer link to `node`. Returns the envelope if the peer link is
-    /// full.
+    /// Queues an envelope for sending on the connection to `node`. Returns the envelope if that
+    /// connection's buffer is full.
     pub fn post_envelope(&self, node: NodeId, envelope: Envelope) -> Result<(), Envelope> {
         self.transport
             .send(node, envelope)
@@ -864,7 +881,8 @@ impl Directory {
         self.post_envelope(node, Envelope { port, to, payload })
     }
 
-    /// Sends a best-effort message to a node. Returns whether the peer link accepted it.
+    /// Sends a best-effort message to another node. Returns whether the connection to that node
+    /// accepted it.
     pub fn tell(&self, node: NodeId, kind: Kind) -> bool {
         let payload = NodeMessage { kind: Some(kind) }.encode_to_vec().into();
         let is_taken = self.post(node, Port::NODE, 0, payload).is_ok();
@@ -905,7 +923,7 @@ impl Directory {
             .collect()
     }
 
-    /// The nodes that have authenticated to this incarnation.
+    /// The other nodes that have connected and authenticated since this process started.
     pub fn peers(&self) -> Vec<NodeId> {
         self.transport
             .peers()

@@ -9,6 +9,10 @@
 //! Keys and fields are RabbitMQ's. Every node has the cluster's events in its history, and only one
 //! of them publishes each. Whoever reports an event never waits: the backlog drops what it has no
 //! room for, and counts that.
+//!
+//! The *backlog* holds the events that wait to be published. A *summary* is an event's line of text
+//! in the console's history. A *gap* means that a connection has started without its
+//! `connection.created` event.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -41,7 +45,7 @@ pub const AUTHOR: &str = "user_who_performed_action";
 /// frame of 8 KiB, which is the least that RabbitMQ lets a client ask for. Otherwise any client
 /// could make events that subscribers cannot read.
 pub const PROPERTIES_LEN_MAX: usize = (8 << 10) - 20;
-/// The number of summaries that a node keeps.
+/// The number of event summaries that a node keeps for the console's history.
 const HISTORY_LEN_MAX: usize = 500;
 
 /// The configuration of the event exchange.
@@ -91,11 +95,12 @@ pub struct Events {
     backlogs: Mutex<Backlogs>,
     /// Whether a connection has started without an event since the last [`Events::take_gap`].
     has_gap: AtomicBool,
-    /// Notified when the backlog has got an event.
+    /// Notified when an event is added to those that wait to be published.
     pub arrived: Notify,
 }
 
-/// The events that wait to be published. Each of the two backlogs has the whole limit.
+/// The events that wait to be published. The memory limit applies to each of the two lists
+/// separately.
 #[derive(Default)]
 struct Backlogs {
     ordinary: Backlog,
@@ -206,8 +211,8 @@ impl Events {
         let Some(exchange) = catalog.exchange(&self.settings.vhost, EVENT_EXCHANGE) else {
             return false;
         };
-        // Only the first exchange is asked. A further one may route by the fields, which are not
-        // known yet.
+        // Only the event exchange's own bindings are checked. An exchange behind it may route by
+        // the event's fields, which are not known yet.
         let mut targets = Vec::new();
         exchange
             .routes()
@@ -215,14 +220,16 @@ impl Events {
         !targets.is_empty() || exchange.alternate.is_some()
     }
 
-    /// Adds an event to the backlog if it is [wanted](Events::wants). Only then is `fields` called.
+    /// Queues an event for publishing if it is [wanted](Events::wants). Only then is `fields`
+    /// called.
     pub fn publish(&self, key: &str, fields: impl FnOnce() -> Table) {
         if self.wants(key) {
             self.push(Event::new(key, clock::wall_ms(), fields()));
         }
     }
 
-    /// Adds an event to the backlog. If that is full, drops the event and counts it.
+    /// Queues an event for publishing. If too many events wait already, drops the event and counts
+    /// it.
     pub fn push(&self, event: Event) {
         let size = event.size();
         let mut backlogs = self.backlogs.lock();
@@ -270,12 +277,14 @@ impl Events {
         backlogs.ordinary.events.is_empty() && backlogs.urgent.events.is_empty()
     }
 
-    /// Notes that a connection has started without an event.
+    /// Records that a connection has started without its `connection.created` event being
+    /// published.
     pub fn note_gap(&self) {
         self.has_gap.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a connection has started without an event since the last call.
+    /// Whether, since the last call, a connection has started without its `connection.created`
+    /// event being published.
     pub fn take_gap(&self) -> bool {
         self.has_gap.swap(false, Ordering::Relaxed)
     }
@@ -293,7 +302,7 @@ impl Events {
         });
     }
 
-    /// The latest summaries, oldest first.
+    /// The latest events as the console shows them, oldest first.
     pub fn history(&self) -> Vec<Summary> {
         self.history.lock().iter().cloned().collect()
     }

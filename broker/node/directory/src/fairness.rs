@@ -1,4 +1,7 @@
 //! Keeps a busy actor from holding up the other actors of its thread.
+//!
+//! An actor's *turn* is the time for which it handles messages without yielding. A stream's *filter
+//! turn* is its exclusive right, on its thread, to evaluate its consumers' filter expressions once.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -13,16 +16,17 @@ use warren_host::thread_cpu_ms;
 
 use crate::metrics::METRICS;
 
-/// How long an actor may handle messages before it yields. With shorter turns, a publisher on a
-/// transient queue's thread gets ahead of the queue's consumers.
+/// How long an actor may handle messages before it yields to the thread's other tasks. If this were
+/// shorter, a publisher on a transient queue's thread would get ahead of the queue's consumers.
 const TURN_MS: u64 = 3;
-/// The filter expressions of all streams of a thread get one part in this many of its time.
+/// The filter expressions of all streams of a thread together get at most one part in this many of
+/// the thread's time.
 const FILTER_PARTS: u32 = 4;
 
 thread_local! {
-    /// The one permit by which a thread's streams take their [`FilterTurn`]s one at a time. Each
-    /// stream holds a reference from its request for a turn to the end of the pause that follows
-    /// it.
+    /// The single permit that lets the streams of a thread evaluate filters one at a time: see
+    /// [`FilterTurn`]. Each stream holds a reference to the semaphore from when it asks for the
+    /// permit until the end of its pause afterwards.
     static FILTERING: Arc<Semaphore> = Arc::new(Semaphore::new(1));
 }
 
@@ -61,19 +65,20 @@ impl Wake for FairYield {
     }
 }
 
-/// The time in which an actor has handled messages without a break. Left alone, actix goes on for
-/// as long as the mailbox has any.
+/// Measures for how long an actor has handled messages without a break, to make it yield. Left
+/// alone, actix goes on for as long as the mailbox has any messages.
 #[derive(Debug, Default)]
 pub struct ActorTurn {
     began_ms: u64,
     /// When the latest handler ended.
     handled_ms: u64,
-    /// By how many milliseconds the turn may be longer than [`TURN_MS`].
+    /// By how many milliseconds the actor may exceed [`TURN_MS`] before it yields.
     extra_ms: u64,
 }
 
 impl ActorTurn {
-    /// Creates the turn of an actor that may work `extra_ms` longer than others before it yields.
+    /// Creates the time tracker for an actor that may work `extra_ms` longer than others before it
+    /// yields.
     pub fn longer_by(extra_ms: u64) -> Self {
         Self {
             extra_ms,
@@ -100,36 +105,38 @@ impl ActorTurn {
     }
 }
 
-/// A stream's turn to evaluate filter expressions. Clients choose what those cost, and one message
-/// can take many times `TURN_MS`, so the stream pays for the measured time with a pause.
+/// A stream's exclusive right, on its thread, to evaluate its consumers' filter expressions once.
+/// Clients choose what those cost, and one message can take many times `TURN_MS`, so the stream
+/// pays for the measured time with a pause.
 pub struct FilterTurn(OwnedSemaphorePermit);
 
 impl FilterTurn {
-    /// Waits until no other stream of this thread has the turn.
+    /// Waits until no other stream of this thread has the right to evaluate filters, and takes it.
     pub async fn wait() -> Self {
         let semaphore = FILTERING.with(Arc::clone);
         let permit = semaphore.acquire_owned().await;
         Self(permit.expect("the semaphore is never closed"))
     }
 
-    /// Calls `work` at once, and measures its processor time. The returned future completes when
-    /// the stream may ask for its next turn.
+    /// Calls `work` at once, and measures its processor time. The returned future completes after a
+    /// pause in proportion to that time, when the stream may ask to evaluate filters again.
     pub fn take(self, work: &mut dyn FnMut()) -> impl Future<Output = ()> + use<> {
-        // A turn of less than a millisecond counts as 0 or 1, which is right on average.
+        // Work of less than a millisecond counts as 0 or 1, which is right on average.
         let began_ms = thread_cpu_ms();
         work();
         self.pause_after(Duration::from_millis(thread_cpu_ms() - began_ms))
     }
 
-    /// Ends a turn that took `work_time`, with a pause that keeps the thread's filters within one
-    /// part in [`FILTER_PARTS`] of its time.
+    /// Pauses a stream whose filters have taken `work_time`, for long enough that the thread's
+    /// filters stay within one part in [`FILTER_PARTS`] of its time.
     async fn pause_after(self, work_time: Duration) {
         if work_time.is_zero() {
             yield_fairly().await;
             return;
         }
 
-        // No filter of the thread runs for as long as this one has.
+        // The permit is kept during a sleep as long as the work, so that no filter of the thread
+        // runs meanwhile.
         let semaphore = Arc::clone(self.0.semaphore());
         tokio::time::sleep(work_time).await;
         drop(self);

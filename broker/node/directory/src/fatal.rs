@@ -56,12 +56,12 @@ pub fn watch(data_dir: &Path) {
 
 /// Ends the process after a store error: the disk may not hold what was written.
 ///
-/// What was confirmed is in the log; a restart recovers from it. If the disk was only full, the
-/// process restarts itself and waits for space. If the log is damaged, it restarts itself with a
-/// new one.
+/// Everything that was confirmed is in the log, and a restart recovers from that. If the disk was
+/// only full, the process restarts itself and waits for space. If the log is damaged, the process
+/// restarts itself with a new log.
 pub fn stop(reason: &log::Error) -> ! {
     if reason.is_damage() {
-        // The next start names the store itself.
+        // Only the cause is recorded, without the store's name, which the next start adds itself.
         let cause: &dyn Display = match reason {
             log::Error::Damaged { reason: cause, .. } => cause,
             _ => reason,
@@ -91,8 +91,8 @@ fn stop_for_damage(file: &str, cause: &dyn Display, reason: &dyn Display) -> ! {
     stop_for_store(reason)
 }
 
-/// Restarts the process if `recording` what the next start must know has succeeded. Returns only if
-/// that or the restart has failed, and logs why.
+/// Restarts the process if `recording` is `Ok`: it is the result of writing down what the next
+/// start must know. Returns only if the writing or the restart has failed, and logs why.
 fn restart_if_recorded(recording: anyhow::Result<()>) {
     let error = match recording {
         Ok(()) => Stage::start_again(None).into(),
@@ -146,8 +146,8 @@ pub fn membership_conflict(reason: &dyn Display) -> ! {
     exit(EXIT_FORGOTTEN)
 }
 
-/// Restarts the process with an incarnation above `incarnation`, which the cluster remembers of an
-/// earlier process of this node.
+/// Restarts the process with an incarnation (process number) above `incarnation`, which the cluster
+/// remembers from an earlier process of this node.
 pub fn start_after(incarnation: u64) -> ! {
     tracing::warn!(
         incarnation,

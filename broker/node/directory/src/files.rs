@@ -28,7 +28,7 @@ pub struct Sockets {
     pub refused: usize,
     /// Closed client connections whose clients have not closed their sockets yet.
     pub lingering: usize,
-    /// HTTP connections that have not authenticated, which includes those for metrics.
+    /// HTTP connections that have not authenticated, including those that fetch metrics.
     pub http_anonymous: usize,
     /// HTTP connections that have authenticated.
     pub http: usize,

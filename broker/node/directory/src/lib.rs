@@ -1,9 +1,9 @@
 //! What all actors of a node share: each other's mailboxes, who leads which queue, the metadata,
 //! the clock, budgets, alarms, events and statistics.
 //!
-//! The crates of a node know nothing of raft-rs, RocksDB or tonic: groups, logs and peer links are
-//! `warren_cluster`'s. Nor do they know a client protocol, the configuration file, the HTTP API or
-//! operators' commands.
+//! The crates of a node know nothing of raft-rs, RocksDB or tonic: Raft groups, logs and the
+//! connections between nodes belong to `warren_cluster`. Nor do they know a client protocol, the
+//! configuration file, the HTTP API or operators' commands.
 
 pub mod alarms;
 pub mod budget;

@@ -1,4 +1,8 @@
 //! The handle through which all other parts of this node submit metadata changes.
+//!
+//! An *incarnation* is one lifetime of a node's process. A change is *in force* once the nodes
+//! route by it. A protocol's *store* and a node's *inbox* are internal queues that MQTT declares on
+//! first use.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,14 +17,15 @@ use warren_model::name::{QueueName, UserName, VhostName};
 
 use crate::mailbox::{Mailbox, MailboxRef};
 
-/// The metadata count as stalled after this long without progress: several elections, or a very
-/// large entry.
+/// The metadata group counts as stalled after this long without progress. That is time for several
+/// elections, or for a very large entry.
 const STALLED_MS: u64 = 5_000;
-/// How often a request checks whether its lagging node has [reached](View::reached) what it
-/// requires.
+/// How often a waiting request checks whether this node's lagging copy of the metadata has
+/// [reached](View::reached) the position that the request needs.
 pub const LAG_POLL_MS: u64 = 50;
 
-/// The change may or may not take effect: no majority answered in time.
+/// The error for a metadata change that no majority has answered in time. The change may or may not
+/// take effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the metadata group did not answer in time")]
 pub struct Unavailable;
@@ -32,25 +37,30 @@ pub struct Submit {
     /// Identifies the request.
     pub request: Request,
     /// The command as it goes into the log. `None` for a request that changes nothing, and only
-    /// waits for the published routes: see [`MetadataClient::put_in_force`].
+    /// waits until all nodes route by this node's current metadata: see
+    /// [`MetadataClient::put_in_force`].
     pub command: Option<Bytes>,
-    /// Gets the outcome once the change holds here and on every reachable node. Dropped on timeout.
+    /// Gets the outcome once the change is applied here and on every reachable node. Dropped on
+    /// timeout.
     pub answer: Option<oneshot::Sender<Outcome>>,
     /// Whether the change concerns only the topology, as decided by [`Change::is_topology`].
     pub is_topology: bool,
-    /// Requests with the same key share one change while that is on its way.
+    /// If set, requests with the same key are merged into one change while that change is pending.
     pub shared: Option<Shared>,
     /// Who has asked for the change, as its events say. `None`: the broker.
     pub user: Option<UserName>,
 }
 
-/// The key of a declaration that several requesters can share. Each client of a protocol asks for
-/// these declarations until they are made, so a fleet would repeat them for every device.
+/// Identifies a declaration that several requests can share, so that it is proposed only once. Each
+/// client of a protocol asks for these declarations until they exist, so they would otherwise be
+/// repeated for each of thousands of devices.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shared {
-    /// The declaration of a protocol's store in a vhost.
+    /// The declaration of the hidden queue in which a protocol, such as MQTT, keeps its state for a
+    /// vhost.
     Store(VhostName, QueueName),
-    /// The declaration of one of this node's inboxes.
+    /// The declaration of one of this node's inboxes: the transient queues through which its clean
+    /// MQTT sessions get messages.
     Inbox(VhostName, QueueName),
 }
 
@@ -61,7 +71,7 @@ pub struct MetadataClient {
     node_incarnation: NodeIncarnation,
     actor: MailboxRef<Submit>,
     next_request_id: Arc<AtomicU64>,
-    /// When the replica last had a leader and was not waiting in vain for a change, by
+    /// When this node's replica of the metadata last had a leader and no overdue change, by
     /// [`crate::clock::own_ms`].
     advanced_ms: Arc<AtomicU64>,
     leads: Arc<AtomicBool>,
@@ -118,8 +128,8 @@ impl MetadataClient {
         self.leads.load(Ordering::Relaxed)
     }
 
-    /// Whether changes cannot be made through this node. Does not need the replica's thread, which
-    /// may be stuck.
+    /// Whether metadata changes cannot be made through this node at present. The check does not
+    /// involve the replica's thread, which may be stuck.
     pub fn is_stalled(&self, now_ms: u64) -> bool {
         now_ms.saturating_sub(self.advanced_ms.load(Ordering::Relaxed)) > STALLED_MS
     }
@@ -133,8 +143,8 @@ impl MetadataClient {
         }
     }
 
-    /// Waits until this node's view shows the changes that other nodes have answered so far.
-    /// Returns at once unless this node lags.
+    /// Waits until this node's view has the metadata changes that other nodes have acknowledged to
+    /// their clients so far. Returns at once unless this node lags.
     pub async fn catch_up(&self) {
         let required = self.view.required();
         while self.view.served() < required {
@@ -142,14 +152,13 @@ impl MetadataClient {
         }
     }
 
-    /// Makes a change. Resolves when a client that gets the reply sees the change on any reachable
-    /// node.
+    /// Makes a change to the metadata. Resolves once the change is visible on every reachable node.
     pub async fn submit(&self, change: Change) -> Result<Outcome, Unavailable> {
         self.ask(change).await.map_err(|_| Unavailable)
     }
 
     /// Submits a change, for callers that cannot await. The receiver gets the outcome once the
-    /// change holds on every reachable node, and is closed if no majority answers in time.
+    /// change is applied on every reachable node, and is closed if no majority answers in time.
     pub fn ask(&self, change: Change) -> oneshot::Receiver<Outcome> {
         let (outcome_tx, outcome_rx) = oneshot::channel();
         let validity = change
@@ -190,8 +199,8 @@ impl MetadataClient {
         }
     }
 
-    /// Returns a receiver that gets an outcome once the routes in this node's view are in force on
-    /// all nodes. No log entry is written.
+    /// Returns a receiver that gets an outcome once all nodes route by the queues and bindings in
+    /// this node's view. No log entry is written.
     ///
     /// This is for a request that finds its queue or binding in the view already. It must not be
     /// answered before the request that has made the queue or binding.

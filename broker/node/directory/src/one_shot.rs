@@ -1,6 +1,6 @@
-//! A short-lived session that sends a few commands to a queue on behalf of an operator or a bridge.
-//! Unlike the session's internal client, it has no user, counts against no limit, and reaches
-//! exclusive and hidden queues.
+//! A short-lived session that sends a few commands to a queue on behalf of an operator, a shovel or
+//! a federation link. Unlike the internal client of the session crate, it has no user, counts
+//! against no limit, and can reach exclusive queues and those that clients cannot see.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,8 +60,8 @@ pub async fn ask_for_message(
     Ok((reply, events.deliveries.into_iter().next()))
 }
 
-/// Sends batches whose commands are numbered from 1, and waits until they are applied. Returns
-/// whether the queue has accepted all.
+/// Sends batches of commands, numbered from 1, to the queue's leader, and waits until they are
+/// applied. Returns whether the queue has accepted all commands.
 pub async fn apply(
     directory: Arc<Directory>,
     group: GroupId,

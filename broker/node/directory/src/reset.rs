@@ -8,6 +8,8 @@
 //! ```
 //!
 //! If the process ends in between, the next start finds DATA_DIR/reset and deletes the rest.
+//!
+//! A node is *blank* while it has no data and is not a member of a cluster yet.
 
 use std::path::Path;
 
@@ -26,7 +28,7 @@ const MARK: &str = "reset";
 /// node is in a cluster.
 pub const BLANK: &str = "blank";
 
-/// Deletes a node's data. Keeps the incarnation number, because the next incarnation must have a
+/// Deletes a node's data. Keeps its incarnation number, because the node's next process must have a
 /// greater one.
 pub fn empty(data_dir: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(data_dir)
@@ -94,8 +96,8 @@ pub fn mark_joined(data_dir: &Path) {
     let _ = std::fs::remove_file(data_dir.join(BLANK));
 }
 
-/// Restarts a blank node so that it joins a cluster that it has found only after startup. Returns
-/// only if the restart fails.
+/// Restarts a new or reset node without its data, so that it joins a cluster that it has found only
+/// after startup. Returns only if the restart fails.
 pub(crate) fn try_again(data_dir: &Path) -> anyhow::Error {
     match mark(data_dir) {
         Ok(()) => Stage::Serves.enter().into(),

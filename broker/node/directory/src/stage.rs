@@ -48,7 +48,8 @@ pub enum Stage {
         /// Why the operator's last command failed, if it did.
         failed: Option<String>,
     },
-    /// The node is a member of its cluster, without clients, until it has left it.
+    /// The node is leaving its cluster. Until it has left, it runs as a member, but serves no
+    /// clients.
     Leaves,
 }
 

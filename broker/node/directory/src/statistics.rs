@@ -43,7 +43,7 @@ mod queues;
 mod rows;
 mod session;
 
-/// The protocol of the HTTP API in counts of logins.
+/// The protocol name under which logins to the HTTP API are counted.
 pub const HTTP: &str = "http";
 
 /// This node's client and queue statistics.
@@ -52,9 +52,9 @@ pub struct Statistics {
     clients: Mutex<Clients>,
     queues: Mutex<Queues>,
     host: Mutex<TimeSeries<Host>>,
-    /// The tick of the last sample; see [`Clock`].
+    /// The tick of the last sample: the number of sample intervals since 1970. See [`Clock`].
     tick: AtomicU64,
-    /// The length of a tick.
+    /// The length of a sample interval.
     interval_ms: AtomicU64,
 }
 
@@ -84,7 +84,7 @@ impl Statistics {
         connection.address = address.to_string();
     }
 
-    /// Applies a connection's report.
+    /// Adds the counters that a connection has reported to the node's statistics.
     pub fn report(&self, session: SessionId, report: SessionReport) {
         self.clients.lock().report(session.id, report);
     }

@@ -1,10 +1,13 @@
-//! The driver of a client's connection, for any protocol: an actor that owns the socket, its
-//! layers, the mailbox and the timer around a [`Protocol`] and its [`Session`].
+//! Runs a client's connection, for any protocol: an actor that owns the socket, its layers (such as
+//! TLS), the mailbox and the timer around a [`Protocol`] and its [`Session`].
 //!
-//! Events are passed on at once. The end of the turn, when batches are sent and the output is
-//! written, comes after all events that were already waiting. So a burst of events costs one
-//! message per queue and one write. No handler awaits: effects run as separate futures, whose
-//! results return as events.
+//! Each event, such as a socket read or a message from a queue, is passed to the session at once. A
+//! *turn* is one such event together with all that were already waiting. Only at the end of the
+//! turn are batches sent to the queues, and is the output written. So a burst of events costs one
+//! message per queue and one write.
+//!
+//! No handler awaits: the session's *effects* (the work that it asks the node to do) run as
+//! separate futures, whose results return as events.
 
 use std::io;
 use std::rc::Rc;
@@ -39,14 +42,15 @@ pub mod websocket;
 /// The smallest and the largest read, in bytes. Between them, the size adapts to the client.
 const READ_MIN: usize = 4 << 10;
 const READ_MAX: usize = 256 << 10;
-/// A connection that reads this much in a turn counts as busy. On a busy node, no read is larger.
+/// A connection that reads this many bytes in one go counts as busy, and then shares its thread
+/// round-robin with the other busy ones. On a busy node, no read is larger.
 const READ_BULK: usize = 64 << 10;
 /// A running timer is kept if it fires at most this long after the wanted time.
 const TIMER_SLACK_MS: u64 = 2;
 
 /// The settings of one listener, which its connections share.
 pub struct Port {
-    /// The protocols that the listener serves, of which a client's first bytes choose one. Not
+    /// The protocols that the listener serves. A client's first bytes choose one of them. Not
     /// empty.
     pub protocols: &'static [Offer],
     /// What lies between the socket and the protocol, the lowest layer first.
@@ -67,11 +71,12 @@ pub struct Service {
     pub connections: Registry,
     /// Further limits, which other services or only some listeners may share.
     pub quotas: Vec<Quota>,
-    /// Relays the clients whose vhost is still on another broker.
+    /// Forwards a client's connection to another broker, if the client's vhost is still there.
     pub relay: Arc<dyn relay::Relay>,
     /// Admission control for connections that have not authenticated yet.
     pub admission: Admission,
-    /// One permit for each socket that may stay open after its connection has closed.
+    /// Limits the sockets that stay open after their connection has closed, to wait for the client
+    /// to close them. Each holds one permit.
     pub lingering: Arc<Semaphore>,
     /// What all sessions of the node share, such as limits and threads.
     pub shared: Arc<Shared>,
@@ -90,11 +95,13 @@ pub struct Quota {
 pub(crate) struct Accepted {
     pub(crate) stream: std::net::TcpStream,
     pub(crate) endpoints: Endpoints,
-    /// The answer to the client once it has logged in, if the node has no room for it.
+    /// If the node has no room for this client: the refusal that the client gets once it has logged
+    /// in.
     pub(crate) refusal: Option<Refusal>,
     /// The connection's slot among those that have not logged in.
     pub(crate) ticket: Ticket,
-    /// Completes when admission control takes that slot away.
+    /// Completes when admission control evicts the connection, that is, takes its slot away before
+    /// it has logged in.
     pub(crate) eviction: Eviction,
     pub(crate) limit_guard: LimitGuard,
 }
@@ -114,7 +121,7 @@ struct TickTimer {
     due_ms: u64,
 }
 
-/// What the reads of one turn have yielded.
+/// The result of reading from the socket until it is empty or the read limit is reached.
 #[derive(Default)]
 struct ReadOutcome {
     /// The number of bytes that were appended to the input.
@@ -133,7 +140,8 @@ struct Describe;
 #[rtype(result = "()")]
 struct AlarmsChanged(ActiveAlarms);
 
-/// Ends the current turn.
+/// Tells the connection's actor that it has handled all waiting events, and should now send what
+/// they have produced for queues and for the client.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct EndTurn;
@@ -142,17 +150,18 @@ struct EndTurn;
 struct ConnectionActor {
     /// The protocol's state, which owns the session.
     core: Box<dyn Protocol>,
-    /// Whether the client's first bytes have chosen the protocol. Until then, `core` is the port's
-    /// first one.
+    /// Whether the client's first bytes have chosen the protocol. Until then, `core` is the
+    /// listener's first protocol.
     has_chosen_protocol: bool,
-    /// Performs the session's effects on this node.
+    /// Carries out what the session asks of this node, such as sending to queues.
     host: Host,
     port: Arc<Port>,
-    /// `None` once the socket is closed, lingers, or belongs to a relay.
+    /// `None` once the socket is closed, or was handed to the task that waits for the client's
+    /// close, or to a relay.
     socket: Option<Layered>,
     /// Pauses the reading of the socket.
     gate: Rc<Gate>,
-    /// Received bytes that the core has not handled yet.
+    /// Received bytes that the protocol has not handled yet.
     input: BytesMut,
     /// The most bytes that `input` has held since it was shrunk.
     input_len_peak: usize,
@@ -294,8 +303,8 @@ impl ConnectionActor {
         }
     }
 
-    /// Sets the session's time, and schedules the end of the turn after all waiting events. Must be
-    /// called before each event.
+    /// Sets the session's time, and schedules `end_turn`, which sends the results once all waiting
+    /// events are handled. Must be called before each event.
     fn begin_event(&mut self, context: &mut Context<Self>) {
         if !self.is_end_scheduled {
             self.is_end_scheduled = true;
@@ -304,7 +313,8 @@ impl ConnectionActor {
         self.core.begin(self.host.now_ms());
     }
 
-    /// Calls `act` on the session as an event of this turn, or of a new one.
+    /// Calls `act` on the session as one event, and schedules the sending of its results. A panic
+    /// ends only this connection.
     fn tell_session(&mut self, context: &mut Context<Self>, act: impl FnOnce(&mut Session)) {
         self.contain_panics(context, |actor, context| {
             actor.begin_event(context);
@@ -312,8 +322,8 @@ impl ConnectionActor {
         });
     }
 
-    /// Sends what the turn's events have produced for queues and for the client. Then stops the
-    /// actor if the session is over, or else prepares for the next turn.
+    /// Sends what the events since the last call have produced for queues and for the client. Then
+    /// stops the actor if the session is over, or else sets up further reading and the timer.
     fn end_turn(&mut self, context: &mut Context<Self>) {
         self.is_end_scheduled = false;
         self.core.begin(self.host.now_ms());
@@ -324,9 +334,12 @@ impl ConnectionActor {
         if self.is_socket_finished() {
             self.on_socket_lost();
         }
+        // Send to the queues once more, because writing deliveries may have settled them or granted
+        // credit.
         self.core.flush(&mut self.host.leaders);
         self.perform_effects(context);
 
+        // Tell the session about the queues that sending has found to be deleted.
         for group in self.host.leaders.end_turn() {
             self.tell_session(context, |session| {
                 session.on_event(SessionEvent::QueueGone { group });
@@ -349,7 +362,8 @@ impl ConnectionActor {
         self.arm_timer(context);
     }
 
-    /// Gives the admission ticket back once the client has logged in and has finished connecting.
+    /// Frees the connection's slot among the unauthenticated ones, once the client has logged in
+    /// and has finished connecting.
     fn release_ticket_after_login(&mut self) {
         let Some(ticket) = &self.ticket else {
             return;
@@ -360,15 +374,17 @@ impl ConnectionActor {
         }
         ticket.on_logged_in();
 
-        // A cluster that does not answer one client must not keep the others out for long.
+        // Free the slot after the handshake timeout at the latest. A client that waits for an
+        // unresponsive cluster must not keep other clients out for long.
         let is_late = self.host.now_ms() >= session.limits().handshake_timeout_ms;
         if is_late || !self.core.is_connecting() {
             self.ticket = None;
         }
     }
 
-    /// Hands the socket to a task that waits for the client to close it, if the connection has
-    /// closed in order. A client that was refused before its login gets no such favour.
+    /// After an orderly close of the connection, hands the socket to a task that waits for the
+    /// client to close it. That is skipped if the node has closed the connection before the client
+    /// logged in.
     fn start_lingering(&mut self) {
         let session = self.core.session();
         let Phase::Closed { by_client } = session.phase() else {
@@ -383,7 +399,8 @@ impl ConnectionActor {
         }
     }
 
-    /// Decides whether the socket is read further, and whether a turn is needed without input.
+    /// Pauses or resumes the reading of the socket, and decides whether the actor must run again
+    /// even without new input.
     fn update_gate(&mut self) {
         // A closed socket is always readable, so it would wake the actor in a loop.
         let is_finishing_input = self.is_input_over && self.core.holds_input();
@@ -392,8 +409,8 @@ impl ConnectionActor {
         self.gate.set_has_work(self.core.has_unfinished_work());
     }
 
-    /// Performs the session's effects. Those that must wait run as futures, whose results return to
-    /// the session as events.
+    /// Carries out what the session has asked the node to do. Work that must wait runs as futures,
+    /// whose results return to the session as events.
     fn perform_effects(&mut self, context: &mut Context<Self>) {
         for work in self.host.perform(self.core.session_mut()) {
             context.spawn(work.into_actor(self).map(|completion, actor, context| {
@@ -402,7 +419,8 @@ impl ConnectionActor {
         }
     }
 
-    /// Hands the session to another of the port's protocols, if the first bytes ask for it.
+    /// Hands the session to another of the listener's protocols, if the client's first bytes belong
+    /// to that one.
     fn choose_protocol(&mut self) {
         if self.has_chosen_protocol {
             return;
@@ -419,7 +437,8 @@ impl ConnectionActor {
         }
     }
 
-    /// Reads one turn's input from the socket, and gives it to the protocol.
+    /// Reads a bounded amount of input from the socket, and gives it to the protocol. Tells the
+    /// session if the socket is closed and all its input is handled.
     fn read(&mut self) {
         let outcome = self.fill_input();
         let Some(socket) = &mut self.socket else {
@@ -438,7 +457,7 @@ impl ConnectionActor {
             self.choose_protocol();
             self.handle_input(outcome.len);
         }
-        // A quiet client keeps no buffer.
+        // A client that sends little keeps no buffer.
         if self.input.is_empty() && self.read_len == READ_MIN {
             self.input = BytesMut::new();
         }
@@ -449,7 +468,8 @@ impl ConnectionActor {
         }
     }
 
-    /// The number of bytes after which a turn stops reading.
+    /// The most bytes to read from the socket before the protocol handles them and other
+    /// connections get to run.
     fn read_max(&self) -> usize {
         let session = self.core.session();
         if !session.has_logged_in() {
@@ -462,7 +482,8 @@ impl ConnectionActor {
         }
     }
 
-    /// Appends to `input` until the socket is empty or closed, or this turn has read its share.
+    /// Appends to `input` until the socket is empty or closed, or the limit from `read_max` is
+    /// reached.
     fn fill_input(&mut self) -> ReadOutcome {
         let mut outcome = ReadOutcome::default();
         let read_max = self.read_max();
@@ -529,8 +550,9 @@ impl ConnectionActor {
         self.is_input_over && !self.core.session().has_input_left() && !self.core.holds_input()
     }
 
-    /// Whether the socket is closed or has failed, and its remaining input is handled or could wait
-    /// for long.
+    /// Whether the session should be told now that its socket is lost. That is so if the socket is
+    /// closed and its input is handled. It is also so if a write has failed, unless the session is
+    /// running and can go on handling its input.
     fn is_socket_finished(&self) -> bool {
         let session = self.core.session();
         let is_held_up = || {
@@ -545,8 +567,8 @@ impl ConnectionActor {
         }
     }
 
-    /// Writes the session's output until it is empty or the socket is full. In the latter case, a
-    /// new turn begins when the socket has room again.
+    /// Writes the session's output until it is empty or the socket is full. If the socket is full,
+    /// arranges for the writing to go on when it has room again.
     fn write(&mut self, context: &mut Context<Self>) {
         if self.awaits_writable || self.is_output_over {
             return;
@@ -554,8 +576,8 @@ impl ConnectionActor {
         let Some(socket) = &mut self.socket else {
             return;
         };
-        // The output of a lost connection was discarded. A layer may have encoded a part of it
-        // already, which must not be followed by anything.
+        // The output of a lost connection was discarded. A layer may have encoded a part of that
+        // output already, and other bytes must not follow that part.
         if !socket.layers.is_empty() && self.core.session().phase() == Phase::Lost {
             return;
         }

@@ -1,5 +1,5 @@
-//! Accepts clients: connection limit, back-off when the process runs out of descriptors, orderly
-//! stop.
+//! Accepts clients on a port. Enforces the connection limits, backs off when the process runs out
+//! of file descriptors, and can suspend or stop listening.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,12 +20,12 @@ use crate::proxy;
 
 /// How long the HTTP API waits for a session while all are in use.
 const INTERNAL_WAIT: Duration = Duration::from_secs(30);
-/// The back-off after a failed accept.
+/// The shortest and the longest back-off after a failed accept.
 const BACK_OFF_MIN: Duration = Duration::from_millis(50);
 const BACK_OFF_MAX: Duration = Duration::from_secs(1);
 
-/// Admits the HTTP API's sessions, which have no socket. Listings do not show them, but limits
-/// count them.
+/// Admission control for the sessions that the HTTP API opens, which have no socket. Listings of
+/// connections do not show these sessions, but limits count them.
 #[derive(Clone)]
 pub struct InternalSessions {
     shared: Arc<Shared>,
@@ -43,7 +43,7 @@ impl InternalSessions {
         }
     }
 
-    /// Returns an independent pool of permits of the same size, for the same node.
+    /// Returns a copy for the same node that has its own pool of session permits, of the same size.
     pub fn with_own_permits(&self) -> Self {
         Self {
             permits: Arc::new(Semaphore::new(Sockets::of_process().internal)),
@@ -178,7 +178,7 @@ async fn open_again(
 
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = std::net::TcpListener::bind(address)?;
-    // A wave of clients waits in the backlog, so that is as long as the system allows
+    // A burst of clients waits in the listen backlog, so make that as long as the system allows
     // (`net.core.somaxconn`).
     socket2::SockRef::from(&socket).listen(i32::MAX)?;
     socket.set_nonblocking(true)?;
@@ -188,7 +188,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 /// Accepts the clients of one listener, and starts their connections.
 struct Acceptor {
     port: Arc<Port>,
-    /// The shares of the process's limit of open files.
+    /// How the process's limit of open files is divided among its kinds of sockets.
     sockets: Sockets,
     /// Counts connections, to spread them over the threads round-robin.
     next_thread: AtomicUsize,
@@ -238,8 +238,8 @@ impl Acceptor {
         }
     }
 
-    /// Reads the PROXY header in the background, and then starts the connection. Until then, the
-    /// connection counts as one from the proxy's own address.
+    /// Reads the PROXY header in the background, and then starts the connection. Until then,
+    /// admission control counts the connection as one from the proxy's own address.
     async fn start_after_proxy_header(
         self: &Arc<Self>,
         mut stream: TcpStream,
@@ -318,8 +318,8 @@ impl Acceptor {
         }
     }
 
-    /// Of the connection limits that are reached, the one that is exceeded by most. `None` if there
-    /// is room for another connection.
+    /// Of the connection limits that are reached, the one that is exceeded by the most connections.
+    /// `None` if there is room for another connection.
     fn most_exceeded_limit(&self) -> Option<LimitUsage> {
         let service = &self.port.service;
         let service_limit = LimitUsage {

@@ -26,7 +26,7 @@ const COMMAND_PROXY: u8 = 0x21;
 const TCP_OVER_IPV4: u8 = 0x11;
 const TCP_OVER_IPV6: u8 = 0x21;
 
-/// A proxy sends the header as soon as it has connected.
+/// How long to wait for the PROXY header. A proxy sends it as soon as it has connected.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The client's address, and the address to which it has connected.
@@ -40,9 +40,10 @@ enum Header {
     WithoutAddresses,
 }
 
-/// Reads the PROXY header from `stream`, and no byte more. Returns the addresses that it announces,
-/// or `socket_ends` if it has none. Returns `None` if there is no valid header. That is logged as a
-/// warning, except for a health check that only connects.
+/// Reads the PROXY header from `stream`, and not a byte more. Returns the addresses that the header
+/// announces, or `socket_ends` if it announces none. Returns `None` if there is no valid header. An
+/// invalid header is logged as a warning, but a connection that just ends or times out, such as a
+/// health check, is not.
 pub async fn accept(stream: &mut (impl AsyncRead + Unpin), socket_ends: Ends) -> Option<Ends> {
     let (peer, _) = socket_ends;
     let result = match timeout(TIMEOUT, read_header(stream)).await {

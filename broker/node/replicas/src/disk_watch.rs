@@ -1,5 +1,6 @@
-//! The shell of this node's [`DiskHealth`]: it exchanges the reports with the peers, submits the
-//! probes, and publishes the sick nodes in the directory.
+//! Does the IO for this node's [`DiskHealth`]: exchanges disk reports with the peers, submits the
+//! empty synced writes that probe the disk, and publishes the sick nodes in the directory. A node
+//! is *sick* if its disk hangs, or is far slower than the disks of a majority.
 //!
 //! Nothing here waits for the disk or for an actor. It needs a thread of its own, because a hung
 //! disk can block others.
@@ -25,7 +26,8 @@ pub struct DiskWatch {
 }
 
 impl DiskWatch {
-    /// Creates a watch that knows of no sick node. It submits its probes of the disk to `writer`.
+    /// Creates a watch that knows of no node with a sick (hung or slow) disk yet. The watch probes
+    /// this node's disk by submitting empty synced writes to `writer`.
     pub fn new(directory: Arc<Directory>, view: View, writer: Arc<dyn Submit>) -> Self {
         Self {
             health: Mutex::new(DiskHealth::new(directory.node())),
@@ -35,7 +37,7 @@ impl DiskWatch {
         }
     }
 
-    /// Records a peer's report. The next tick publishes its verdict.
+    /// Records a peer's report about its disk. The next tick publishes whether that disk is sick.
     pub fn receive(&self, from: NodeId, report: DiskReport) {
         self.health.lock().receive(from, report);
     }

@@ -1,4 +1,5 @@
-//! The actors around the state machines, and their owner, which decides what runs on this node.
+//! Runs a node's state machines: the actors of the metadata replica, the queues and the exchanges,
+//! and the code that decides which queue replicas run on this node.
 
 pub mod disk_watch;
 pub mod node;

@@ -38,22 +38,23 @@ pub struct NodeInbox {
     /// The mailbox of the actor that runs the metadata replica and manages this node's queue
     /// replicas.
     pub metadata: MailboxRef<PeerEvent>,
-    /// The mailbox of the sweep, which compares dormant replicas with those of the peers.
+    /// The mailbox of the sweep: the background task that compares this node's dormant (actorless)
+    /// replicas with those of the peers.
     pub sweep: MailboxRef<SweepEvent>,
     /// Handles admin requests that other nodes forward, and their replies.
     pub admin: Arc<dyn Forwarded>,
     pub alarms: Arc<Alarms>,
     /// Receives the peers' reports about their disks.
     pub disk_watch: Arc<DiskWatch>,
-    /// Receives snapshots.
+    /// Receives the Raft snapshots that peers send, and writes them to the store.
     pub stager: SnapshotStager,
 }
 
 /// Receives admin queries and answers from other nodes.
 pub trait Forwarded: Send + Sync {
-    /// Another node queries this node's local state.
+    /// Handles an admin query about this node's local state, which the node `from` has forwarded.
     fn asked(&self, from: NodeId, forward: AdminForward);
-    /// Another node answers a query of this node.
+    /// Handles the answer of the node `from` to an admin query that this node has forwarded.
     fn answered(&self, from: NodeId, rows: AdminRows);
 }
 
@@ -88,7 +89,8 @@ impl NodeInbox {
             }
             Kind::Digests(digests) => {
                 let changes_seen = directory.running().changes().count;
-                // If the mailbox is full, one side or the other sends them again.
+                // If the sweep's mailbox is full, the digests can be dropped: the node that began
+                // the comparison sends its digests again.
                 let _ = self.sweep.offer(SweepEvent::Digests {
                     from,
                     changes_seen,
@@ -199,8 +201,8 @@ impl NodeInbox {
     }
 
     /// Delivers a queue's events to the local session with the number `id`, or tells the node
-    /// `from` that the session is gone. `payload` is the session's incarnation, followed by the
-    /// events.
+    /// `from` that the session is gone. `payload` is the incarnation of this node in which the
+    /// session was opened, followed by the events.
     fn on_session_events(&self, from: NodeId, id: u64, mut payload: Bytes) {
         if payload.len() < size_of::<u64>() {
             tracing::warn!(
@@ -238,8 +240,10 @@ impl NodeInbox {
     }
 }
 
-/// The byte ranges of the broadcasts in an envelope with a batch or a Raft append for a queue. A
-/// peer link can send the copies of such [parts](warren_cluster::transport::SharedParts) only once.
+/// The byte ranges of the broadcasts in an envelope that carries a batch or a Raft append for a
+/// queue. A broadcast is a large message that goes to several queues. If several envelopes have a
+/// copy of such a [part](warren_cluster::transport::SharedParts), the peer link can send its bytes
+/// just once.
 pub fn broadcasts(envelope: &Envelope) -> Vec<Range<usize>> {
     let payload = &envelope.payload;
     match envelope.port {
@@ -251,7 +255,8 @@ pub fn broadcasts(envelope: &Envelope) -> Vec<Range<usize>> {
     }
 }
 
-/// The byte ranges of the broadcasts in `payload[batch]`, counted from the start of `payload`.
+/// The byte ranges of the broadcasts (messages that several queues share) in `payload[batch]`,
+/// counted from the start of `payload`.
 fn broadcasts_in_batch(payload: &[u8], batch: Range<usize>) -> impl Iterator<Item = Range<usize>> {
     let offset = batch.start;
     record::parts(&payload[batch])
@@ -375,7 +380,8 @@ impl Inbox for NodeInbox {
     }
 }
 
-/// Forwards the completions of log writes and snapshot transfers to the groups' mailboxes.
+/// Forwards the completions of log writes, log reads and snapshot transfers to the mailboxes of the
+/// Raft groups that wait for them.
 pub struct Reports {
     directory: Arc<Directory>,
 }

@@ -1,5 +1,9 @@
-//! The two shells of a queue's state machine: a replica of a Raft group, and a transient queue
-//! without a log.
+//! The two ways to run a queue's state machine: as a replica of a Raft group, and as a transient
+//! queue without a log.
+//!
+//! Besides clients' queues there are queues of protocols: a *store* is a hidden queue with a
+//! protocol's state, such as MQTT sessions, and an *inbox* is the transient queue through which a
+//! protocol's subscribers on one node get their messages.
 
 use warren_directory::fairness::ActorTurn;
 use warren_machines::base as machine;
@@ -41,9 +45,9 @@ pub use schedule::{Deadline, NextWake, WakeSchedule};
 
 /// The capacity of an ordinary queue's mailbox, in messages.
 const MAILBOX_CAPACITY: usize = 1_024;
-/// The capacity of the mailbox of a protocol's store or inbox, which can get a message from each
-/// device at once. If the mailbox dropped them, and Raft's messages with them, the devices' retries
-/// would keep it full.
+/// The mailbox capacity of a queue that belongs to a protocol, such as the MQTT store or an inbox.
+/// Such a queue can get a message from each device at once. If the mailbox dropped those messages,
+/// and Raft's messages with them, the devices' retries would keep it full.
 const PROTOCOL_MAILBOX_CAPACITY: usize = 1 << 18;
 
 /// Whether a sender respects the capacity of a queue's mailbox.
@@ -55,8 +59,8 @@ enum SendMode {
     Force,
 }
 
-/// The settings for a new state machine: those from the queue's declaration, since they never
-/// change. Policies come later, through the log.
+/// The settings for a queue's new state machine. They are those from the queue's declaration, which
+/// never change. Policies are applied later, through the log.
 pub fn declared_config(queue: &Queue) -> machine::Config {
     let settings = if queue.is_listed() {
         Arguments::read(queue.kind, &queue.arguments.unpack())
@@ -84,8 +88,9 @@ fn mailbox_capacity(queue: &Queue) -> usize {
     }
 }
 
-/// How long a queue's actor may handle messages before it yields its thread. A protocol's store or
-/// inbox gets longer, or it would fall behind the connections on its thread.
+/// How long a queue's actor may handle messages before it yields its thread. A queue that belongs
+/// to a protocol, such as the MQTT store, gets longer, or it would fall behind the connections on
+/// its thread.
 fn actor_turn(queue: &Queue) -> ActorTurn {
     if kinds::belongs_to_protocol(queue) {
         ActorTurn::longer_by(25)

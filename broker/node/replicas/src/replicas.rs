@@ -15,6 +15,11 @@
 //! queue's actor stops itself and asks the metadata to delete the queue, because there is no log to
 //! rebuild it from.
 //!
+//! To *retire* a replica is to end it because it is no longer a member of its Raft group, and to
+//! delete its messages. A *placement* is the metadata's decision which nodes have a queue's
+//! replicas; each such decision has a number, its *placement epoch*. An *incarnation* is one
+//! lifetime of a node's process.
+//!
 //! Each group is in exactly one [`State`] on this node, or it is gone:
 //!
 //! ```text
@@ -29,8 +34,8 @@
 //! A replica that is not in the store is [`State::Waiting`] instead of running until this
 //! incarnation has joined its cluster.
 //!
-//! The owner is not involved in elections, which are up to the Raft group, or in membership changes
-//! during a move, which are up to its leader (`queue/placement.rs`).
+//! This module is not involved in elections, which are up to the Raft group, or in membership
+//! changes during a move, which are up to the group's leader (`queue/placement.rs`).
 //!
 //! This file is the pure part: events in, effects out, no actor, no clock, no disk.
 //! `replicas/owner.rs` performs the effects, `replicas/actor.rs` is the actor around it all.
@@ -51,21 +56,22 @@ pub mod sweep;
 #[cfg(test)]
 mod tests;
 
-/// The state of a group on this node. A group that is gone has no state.
+/// The state of a queue's Raft group on this node. A group of which this node has nothing has no
+/// state.
 #[derive(Clone, Debug)]
 pub enum State {
     /// The replica waits to start until this incarnation has joined its cluster, because the store
     /// has no such replica and the metadata may be outdated. An earlier incarnation may have
-    /// deleted it with its queue. If it began anew, it would help a replica that has missed the
-    /// deletion to a majority.
+    /// deleted the replica together with its queue. If the replica started again empty, it could
+    /// form a majority with another replica that has missed the deletion.
     ///
     /// It follows that a founder of the cluster has had no replica before it first joins, so none
     /// of its replicas has to assume that it has lost a log.
     Waiting(Arc<Queue>),
-    /// The replica was started. It may be dormant.
+    /// The replica was started. It may be dormant, that is, idle and without an actor.
     Running {
-        /// The placement epoch that brought the replica here. Earlier placements, which a restarted
-        /// node replays, do not affect it.
+        /// The number of the placement decision that put the replica on this node. A restarted node
+        /// replays earlier placements too, and those must not remove the replica.
         placement_epoch: u64,
     },
     /// The replica was removed from its group, and its data is being deleted. No other replica of
@@ -75,8 +81,8 @@ pub enum State {
         next: Next,
     },
     /// The queue was deleted, and its data is being deleted. When this incarnation joins its
-    /// cluster, it deletes leftover data from the store; this state makes it skip the group. After
-    /// that, the state is not used.
+    /// cluster, it deletes leftover groups from the store, and skips the groups in this state. The
+    /// state is not used after the node has joined.
     Deleting,
 }
 
@@ -92,21 +98,23 @@ pub enum Next {
     Delete,
 }
 
-/// The epochs that this node has stored for a replica that was not retired.
+/// The epochs that this node's store records for a replica that has not been removed from its
+/// group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stored {
-    /// The latest placement epoch that the replica knew.
+    /// The number of the latest placement decision that the replica knew.
     pub placement_epoch: u64,
     /// The latest forced recovery that the replica knew.
     pub recovery_epoch: u64,
 }
 
-/// A group that an earlier incarnation has left in the store, and that this one has not started.
+/// A Raft group that an earlier process of this node has left in the store, and that the current
+/// process has not started.
 #[derive(Clone, Debug)]
 pub struct Leftover {
     /// The group's id.
     pub group: GroupId,
-    /// The group's queue in the metadata; `None` if they have none.
+    /// The group's queue according to the metadata; `None` if the metadata have no such queue.
     pub queue: Option<Arc<Queue>>,
     /// What the store has of the group.
     pub record: Record,
@@ -123,19 +131,22 @@ pub enum Record {
         /// since.
         is_salvaged: bool,
     },
-    /// What a retired replica leaves behind. It has no messages.
+    /// The small record that remains of a replica after its removal from the group. It has no
+    /// messages.
     Tombstone,
     /// The replica's state cannot be read.
     Unreadable,
 }
 
 impl Leftover {
-    /// Whether a lost entry of the metadata may have declared the queue, or moved it to this node.
-    /// The replica may then have the only copy of its messages.
+    /// Whether a lost entry of the metadata's log may have declared this leftover's queue, or moved
+    /// the queue to this node. The stored replica may then have the only copy of the queue's
+    /// messages.
     ///
     /// If all nodes lose the last entries of the metadata, the log shows no trace of that. So a
-    /// salvaged replica stays even if its queue was in fact deleted, and the store has forgotten
-    /// only the removal: an operator can still delete it, but nobody could bring it back.
+    /// salvaged replica is kept, even though its queue may in fact have been deleted, and the
+    /// damaged store may merely have lost that deletion. An operator can still delete a replica
+    /// that was kept, but nobody could bring back one that was deleted.
     fn may_stem_from_lost_entry(&self, has_skipped_entries: bool) -> bool {
         match self.record {
             Record::Replica {
@@ -173,14 +184,15 @@ pub enum Event {
     Joined {
         /// The groups in the store for which this incarnation has no [`State`].
         leftovers: Vec<Leftover>,
-        /// Whether the metadata are known to have gone on without some of their entries.
+        /// Whether entries of the metadata's log are known to have been skipped or lost.
         has_skipped_entries: bool,
     },
     /// The data of a removed replica is deleted.
     Retired(GroupId),
 }
 
-/// An action for a group. The owner performs the effects in the order in which they are returned.
+/// What [`Replicas`] asks its shell (`replicas/owner.rs`) to do for a Raft group. The shell carries
+/// out the effects in the order in which they are returned.
 #[derive(Clone, Debug)]
 pub enum Effect {
     /// Start the actor of the queue.
@@ -189,7 +201,8 @@ pub enum Effect {
     Place(Arc<Queue>),
     /// Send the queue's settings to its actor.
     Configure(Arc<Queue>),
-    /// The actor ends and deletes the replica's data. [`Event::Retired`] must follow.
+    /// Tell the replica to end and to delete its data, because it is no longer a member of its
+    /// group. [`Event::Retired`] must follow.
     Retire(GroupId),
     /// Delete the data of a removed replica that has no actor. [`Event::Retired`] must follow.
     RetireStored(GroupId),
@@ -198,11 +211,12 @@ pub enum Effect {
     Delete(GroupId),
     /// Delete everything that the store holds of a group without an actor.
     DeleteStored(GroupId),
-    /// Tell the operator about a stored replica that stays although the metadata do not know of it.
+    /// Tell the operator about a stored replica that is kept although the metadata do not know of
+    /// it.
     ReportUndeclared(GroupId),
     /// A forced recovery abandoned this node's replica. Tell the queue's other replicas, so that
-    /// their leader checks its sessions again: the abandoned replica may have been the only one to
-    /// learn that some of them ended.
+    /// their leader checks again which of the queue's sessions still exist: the abandoned replica
+    /// may have been the only one to learn that some sessions ended.
     AnnounceAbandoned(Arc<Queue>),
 }
 
@@ -224,7 +238,8 @@ impl Replicas {
         }
     }
 
-    /// The group's state on this node; `None` if it is gone.
+    /// The state of `group` on this node; `None` if this node neither runs a replica of it, nor is
+    /// about to start or delete one.
     pub fn state(&self, group: GroupId) -> Option<&State> {
         self.groups.get(&group)
     }
@@ -316,7 +331,8 @@ impl Replicas {
         }
     }
 
-    /// Does what had to wait until the data of the group's removed replica were deleted.
+    /// Handles the completed deletion of a removed replica's data: starts a new replica, or deletes
+    /// the rest of the group's state, if that had to wait for the deletion.
     fn on_retired(&mut self, group: GroupId, out: &mut Vec<Effect>) {
         let Some(State::Retiring { next }) = self.groups.remove(&group) else {
             return;
@@ -328,8 +344,8 @@ impl Replicas {
         }
     }
 
-    /// Whether this node should have a replica of `queue`. A transient queue belongs to one
-    /// incarnation.
+    /// Whether this node should have a replica of `queue`. A transient queue is placed on one
+    /// incarnation of a node, so it does not survive a restart.
     fn is_placed_here(&self, queue: &Queue) -> bool {
         match &queue.placement {
             Placement::Replicated { replicas, .. } => {
@@ -346,8 +362,8 @@ impl Replicas {
         !has_survived && stored.is_some_and(|stored| stored.recovery_epoch < queue.recovery_epoch())
     }
 
-    /// Starts this node's replica of `queue`. One that is not in the store waits instead, until
-    /// this incarnation has joined its cluster.
+    /// Starts this node's replica of `queue`. If the store has no such replica, the start is put
+    /// off until this process has joined its cluster.
     fn start(&mut self, queue: Arc<Queue>, stored: Option<Stored>, out: &mut Vec<Effect>) {
         if stored.is_none() && !self.has_joined {
             tracing::debug!("a new replica waits until this node has joined");
@@ -367,8 +383,8 @@ impl Replicas {
         out.push(Effect::Start(queue));
     }
 
-    /// Deletes all that this node has of a deleted queue. If its replica is being retired, the
-    /// stored remainder is deleted after that.
+    /// Deletes all that this node has of a deleted queue. If the queue's replica is already being
+    /// removed from its group, what that removal leaves in the store is deleted afterwards.
     fn on_deleted(&mut self, group: GroupId, out: &mut Vec<Effect>) {
         out.push(Effect::Delete(group));
         match self.groups.remove(&group) {
@@ -421,6 +437,7 @@ impl Replicas {
             }
         }
 
+        // Start the replicas that waited for this node to join, and forget the deleted groups.
         for (group, state) in std::mem::take(&mut self.groups) {
             match state {
                 State::Waiting(queue) => self.start(queue, None, out),

@@ -6,8 +6,12 @@
 //!  owner ── Client ──▶ State: Session ◀── task ◀──▶ queues, the metadata, statistics
 //! ```
 //!
-//! The owner starts a request in the [`State`] and waits there for the result. The `task` does
-//! the IO. It outlives the owner, so the session ends in order even if an HTTP client disconnects.
+//! The *owner* is the code that holds the `Client`. It starts a request in the [`State`] and waits
+//! there for the result. The `task` does the IO. It outlives the owner, so the session ends in
+//! order even if an HTTP client disconnects.
+//!
+//! A *turn* is one pass in which the session handles what is waiting for it. A *bridge* is a shovel
+//! or a federation link.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
@@ -38,10 +42,11 @@ mod task;
 /// timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(35);
 
-/// A session with one channel, with confirms. Dropping it ends the session.
+/// A client within the broker, such as a shovel: a session with one channel in confirm mode.
+/// Dropping it ends the session.
 pub struct Client {
     handle: Rc<Handle>,
-    /// `None` if alarms do not block it.
+    /// The cluster's memory and disk alarms; `None` if they do not block this client's publishes.
     alarms: Option<Arc<Alarms>>,
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -84,7 +89,7 @@ pub struct Forwarded {
     pub origin: Option<Origin>,
     /// Becomes the message's [`Publish::is_repeat`].
     pub is_repeat: bool,
-    /// What the bridge adds to the message's annotations.
+    /// What the shovel or federation link adds to the message's annotations.
     pub note: Option<Box<BridgeNote>>,
     pub queues: Queues,
 }
@@ -95,7 +100,8 @@ pub enum Queues {
     /// All queues that the message is routed to.
     #[default]
     All,
-    /// The queues that the message is routed to, except these. They are reported as full.
+    /// The queues that the message is routed to, except these. The excepted ones are reported as
+    /// full.
     Except(Vec<GroupId>),
     /// Only this queue, which has not taken the message at an earlier attempt.
     Only(GroupId),
@@ -121,8 +127,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Opens the session that publishes the node's events. Its owner decides what may be published
-    /// during an alarm.
+    /// Opens the session that publishes the node's events. Alarms do not block it: the caller
+    /// decides what may be published during one.
     pub async fn open_for_events(shared: &Arc<Shared>, vhost: &str) -> Result<Self, Refusal> {
         let user = Arc::new(Principal::broker());
         let client = Self {
@@ -188,13 +194,14 @@ impl Client {
         self.wait_until_sent().await
     }
 
-    /// Waits until the last message no longer waits for the user's backend or the node's lease.
+    /// Waits until the last published message was sent or refused. It may have to wait for the
+    /// user's backend, or for the node's lease on the metadata.
     async fn wait_until_sent(&self) -> Result<(), Refusal> {
         self.wait(State::take_send_result).await?
     }
 
-    /// Announces the next message, of `size` bytes, and returns whether memory limits and alarms
-    /// allow it. If not, ask again after the [next turn](Client::next_turn).
+    /// Tells the session that the next message has `size` bytes, and returns whether memory limits
+    /// and alarms allow publishing it. If not, ask again after the [next turn](Client::next_turn).
     pub fn has_room(&self, size: usize) -> Result<bool, Refusal> {
         self.handle.with(|state| {
             if !state.is_announced() {
@@ -205,8 +212,8 @@ impl Client {
         })
     }
 
-    /// Announces the next message, of `size` bytes, and waits until memory limits and alarms allow
-    /// it.
+    /// Tells the session that the next message has `size` bytes, and waits until memory limits and
+    /// alarms allow publishing it.
     async fn wait_for_room(&self, size: usize) -> Result<(), Refusal> {
         self.has_room(size)?;
         self.wait_until(|state| state.has_room() && self.alarm().is_none())
@@ -219,8 +226,8 @@ impl Client {
         active.is_any().then(|| active.reason())
     }
 
-    /// Waits for the session's next turn, in which confirms, deliveries, room or a failure may
-    /// arrive.
+    /// Waits until the session's background task has run again, after which confirms, deliveries,
+    /// room to publish or a failure may have arrived.
     pub async fn next_turn(&self) {
         self.handle.wake_owner.notified().await;
     }
@@ -235,8 +242,9 @@ impl Client {
         self.wait(State::take_confirm).await
     }
 
-    /// Starts the session's only consumer, which moves messages and has to settle them. It has no
-    /// prefetch limit, but the queue sends more only as they are taken.
+    /// Starts the session's only consumer, to move messages out of `queue`. The caller has to
+    /// settle them. The consumer has no prefetch limit, but the queue sends more only as the caller
+    /// takes the deliveries.
     pub async fn consume(&mut self, queue: &str, tag: &str) -> Result<(), Refusal> {
         self.update(|state| state.consume(queue, tag, Default::default(), true, None))?;
         self.wait_for_reply().await?;
@@ -305,14 +313,15 @@ impl Client {
         found.ok_or_else(|| unavailable("the cluster does not answer in time"))
     }
 
-    /// Calls `poll` now and after each turn of the session, until `poll` returns `Some` or the
-    /// session fails. Returns `None` on timeout.
+    /// Calls `poll` now and each time the session's background task has run, until `poll` returns
+    /// `Some` or the session fails. Returns `None` on timeout.
     async fn wait_within<T>(
         &self,
         within: Duration,
         mut poll: impl FnMut(&mut State) -> Option<T>,
     ) -> Result<Option<T>, Refusal> {
-        // An owner that never has to wait must still let the task and other requests run.
+        // A caller that never has to wait must still let the background task and other requests
+        // run.
         tokio::task::coop::consume_budget().await;
         let deadline = Instant::now() + within;
         loop {
@@ -337,7 +346,7 @@ impl Drop for Client {
     }
 }
 
-/// The refusal for a request that the cluster cannot perform at present.
+/// The refusal for a request that the cluster cannot serve at present.
 fn unavailable(text: impl Into<String>) -> Refusal {
     Refusal::new(Reason::InternalError, text)
 }

@@ -4,6 +4,11 @@
 //! The first backend that accepts a login decides. One that refuses or fails passes the login on to
 //! the next one. One that is slow does not, or a user whom two backends know could get the rights
 //! of either.
+//!
+//! A *backend* is a source of logins and permissions, such as an LDAP server. The *user table* is
+//! the broker's own backend, in the metadata. Each entry of the *chain* is a pair of backends: one
+//! authenticates, and one gives the rights. A *principal* is an authenticated user with its rights.
+//! A *gate* limits and caches the calls to one backend.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,8 +34,9 @@ mod tests;
 /// The default for [`Logins::grace_ms`].
 const GRACE_MS: u64 = 3_600_000;
 
-/// A backend other than the user table. Its [`Gate`] bounds, shares, caches and counts the calls,
-/// and runs them on a thread that serves no client. A call is dropped when its time is up.
+/// A source of logins and permissions other than the broker's user table, such as an LDAP server.
+/// Its [`Gate`] limits, caches and counts the calls to it, merges identical ones, and runs them on
+/// a thread that serves no client. A call is dropped when its time is up.
 pub trait Backend: Send + Sync + 'static {
     /// Checks the credentials. The answer must not depend on the client's address, because it is
     /// cached without that.
@@ -102,9 +108,10 @@ enum LoginStep {
 /// Who needs the answer to a question about a permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Urgency {
-    /// A client needs it to go on.
+    /// A client waits for the answer before it can go on.
     Client,
-    /// A session's periodic review needs it, which waits until the backend has time.
+    /// A session's periodic recheck of its permissions needs the answer. It can wait until the
+    /// backend has time.
     Review,
 }
 
@@ -124,7 +131,7 @@ pub struct Inquiry {
 pub struct Trace(Option<Arc<Mutex<Vec<String>>>>);
 
 impl Trace {
-    /// A trace that keeps the steps that it is told of.
+    /// A trace that keeps the steps of a login that are noted in it.
     pub fn recording() -> Self {
         Self(Some(Arc::default()))
     }
@@ -158,7 +165,8 @@ pub struct Logins {
     pub http_chain: Vec<BackendPair>,
     pub gates: BTreeMap<BackendKind, Arc<Gate>>,
     pub passwords: Arc<Passwords>,
-    /// For how long sessions go on with what a server has allowed, while it gives no answer.
+    /// For how long sessions keep using the permissions that a backend's server has given, while
+    /// that server does not answer.
     pub grace_ms: u64,
 }
 
@@ -235,8 +243,8 @@ impl Logins {
 
     /// The entries of the chain in the order in which these credentials are tried.
     ///
-    /// The user table slows down those whom it refuses, so it comes last for the users of other
-    /// backends, and is left out for a token of a user without a local password.
+    /// The user table delays each refusal. So it is tried last for a user without a local password,
+    /// or for a token, and is left out if both apply.
     fn pairs_to_try(&self, view: &View, credentials: &Credentials) -> Vec<BackendPair> {
         let mut chain = self.chain_for(credentials).to_vec();
         let Some(password) = &credentials.password else {
@@ -329,8 +337,8 @@ impl Logins {
         Ok(())
     }
 
-    /// Has one backend perform a step of a login. The user table is consulted here, and any other
-    /// backend through its gate.
+    /// Has one backend authenticate or authorize a user. The user table is consulted here, and any
+    /// other backend through its gate, which limits and caches the calls.
     async fn call_backend(
         &self,
         view: &View,

@@ -23,18 +23,21 @@ use tokio::time::{Instant, sleep};
 use warren_cluster::admission::source_of;
 use warren_machines::auth::{Algorithm, LoginAttempt, PasswordHash};
 
-/// How many verdicts of each kind are remembered. Right passwords get further room for each user.
+/// How many right passwords are remembered, and how many wrong ones. For right passwords there is
+/// one further place for each user.
 const REMEMBERED_MAX: usize = 20_000;
 /// Refusing a login takes this many times as long as a password check.
 const REFUSAL_FACTOR: u32 = 3;
 /// The assumed duration of a password check until one has been measured.
 const CHECK_TIME: Duration = Duration::from_millis(20);
-/// More different passwords than this in one line are guesses, until no new one has come for
-/// [`GUESSES_KEPT`].
+/// If one user from one address tries more different passwords than this, that counts as guessing,
+/// until no login of theirs has come for [`GUESSES_KEPT`].
 const MISTAKES_MAX: usize = 3;
-/// A line forgets its passwords when no login has entered it for this long.
+/// The passwords that one user has tried from one address are forgotten after this long without a
+/// further attempt.
 const GUESSES_KEPT: Duration = Duration::from_secs(10);
-/// The shortest time that a login takes while somebody is guessing in its line.
+/// The shortest time that a login takes while somebody is guessing that user's password from the
+/// same address.
 const GUESS_PAUSE: Duration = Duration::from_millis(500);
 
 /// A salted hash of parts of a login, which alone reveals nothing.
@@ -54,12 +57,12 @@ pub struct Passwords {
 struct State {
     /// The [`Digests::password`] of successful logins with a slow hash.
     right: RecentDigests,
-    /// The [`Digests::from_address`] of all successful logins. Clients that roam do not push
-    /// anything out of `right`.
+    /// The [`Digests::from_address`] of all successful logins. It is a separate set, so that
+    /// clients that change their address do not push anything out of `right`.
     right_from_address: RecentDigests,
     /// The [`Digests::password`] of refused logins.
     wrong: RecentDigests,
-    /// The waiting lines, by [`Digests::line`].
+    /// The waiting line of each user and address, by [`Digests::line`].
     lines: FxHashMap<Digest, LoginLine>,
     /// When unused lines were last removed.
     swept_at: Instant,
@@ -108,8 +111,9 @@ impl LoginLine {
     }
 }
 
-/// A login's right to be checked before the others in its line. When it is dropped, it passes to
-/// the newest login, so that a backlog of guesses does not hold up the real user.
+/// A login's right to be checked while the other logins of the same user and address wait. When the
+/// permit is dropped, it passes to the newest login, so that a backlog of guesses does not hold up
+/// the real user.
 struct LinePermit(Arc<Notify>);
 
 impl Drop for LinePermit {
@@ -152,7 +156,7 @@ impl RecentDigests {
 }
 
 impl State {
-    /// Whether too many different passwords have lately entered this login's line.
+    /// Whether too many different passwords were lately tried for this login's user and address.
     fn is_guessing(&self, digests: &Digests) -> bool {
         let line = self.lines.get(&digests.line);
         line.is_some_and(|line| line.tried.len() > MISTAKES_MAX && !line.is_outdated())
@@ -176,7 +180,8 @@ impl State {
         is_right
     }
 
-    /// Notes a password in its line, and returns the line's permit to wait for.
+    /// Records the password among those tried for this user and address, and returns the permit
+    /// that the login has to wait for. Also removes unused waiting lines from time to time.
     fn enter_line(&mut self, digests: &Digests) -> Arc<Notify> {
         if self.swept_at.elapsed() > GUESSES_KEPT {
             self.swept_at = Instant::now();
@@ -255,8 +260,8 @@ impl Passwords {
         }
     }
 
-    /// Makes room to remember the passwords of `count` users, so that a fleet of devices that
-    /// returns needs no slow hashes.
+    /// Makes room to remember the passwords of `count` users, so that no slow hashes are needed
+    /// when many devices reconnect at once.
     pub fn expect_users(&self, count: usize) {
         self.state.lock().right.extra_room = count;
     }
@@ -313,8 +318,8 @@ impl Passwords {
         false
     }
 
-    /// Checks the password of the login that has its line's permit, and remembers the verdict. A
-    /// refusal keeps the permit during its delay.
+    /// Checks the password of the login that is first in the waiting line of its user and address,
+    /// and remembers the verdict. A refusal keeps the line's permit during its delay.
     async fn check_first_in_line(
         self: Arc<Self>,
         attempt: LoginAttempt,

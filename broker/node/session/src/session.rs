@@ -7,9 +7,14 @@
 //! ```
 //!
 //! A [`Session`] belongs to one user in one virtual host, and checks that user's permissions. It is
-//! a plain struct: a shell [drives](Drive) it in turns, passes in the time and the cluster's
-//! events, and performs its [`Effect`]s. During a turn it sees one unchanging snapshot of the
-//! metadata.
+//! a plain struct without IO. The code around it, its *shell*, [drives](Drive) it, passes in the
+//! time and the cluster's events, and carries out its [`Effect`]s.
+//!
+//! A *turn* is one pass in which a session handles what is waiting for it, such as the bytes of one
+//! socket read. During a turn the session sees one unchanging snapshot of the metadata, the
+//! *catalog*. The *protocol* is the code that translates between the client's wire protocol and the
+//! session. A *backend* is a source of logins and permissions, such as an LDAP server. A *group id*
+//! identifies a queue in the cluster.
 //!
 //! A *channel* is an ordered sequence of [`Request`]s, publishes and settlements. These are all
 //! public methods, and only the last row is not for protocols:
@@ -125,7 +130,8 @@ mod transaction;
 mod unacked;
 mod undecided;
 
-/// The capacity that a session's buffers keep between turns.
+/// The number of elements for which a session's buffers, such as its list of events, keep capacity
+/// after a turn. Whatever a burst has allocated beyond that is freed.
 const KEPT_SLOTS: usize = 64;
 
 /// The consumer id of a message that the client has fetched with a get. Consumers count from 1.
@@ -138,7 +144,7 @@ pub struct Endpoints {
     pub peer: SocketAddr,
     /// This node's address.
     pub local: SocketAddr,
-    /// In milliseconds since 1970.
+    /// When the client connected, in milliseconds since 1970.
     pub connected_at_ms: u64,
 }
 
@@ -156,29 +162,33 @@ pub struct Neighbours {
     pub counts: Arc<ConnectionCounts>,
     /// The channels that consume direct replies.
     pub replies: Arc<Registry>,
+    /// Counts the batches of publishes that the node has sent to queues. A basic.get that finds its
+    /// queue empty uses them to decide whether to ask again.
     pub publish_counts: Arc<catch_up::PublishCounts>,
 }
 
-/// An action that the shell must perform for the session. Most have a [`Completion`].
+/// An action that needs IO, and that the session therefore leaves to its shell. For most effects,
+/// the shell reports the result as a [`Completion`].
 #[derive(Debug)]
 pub enum Effect {
     /// Propose a change to the metadata group, for this channel.
     Submit(ChannelId, Box<Change>),
-    /// Wait until all nodes route by what this node's catalog has. [`Completion::Submit`] follows.
+    /// Wait until all nodes have the metadata changes that this node has, and route by them.
+    /// [`Completion::Submit`] follows.
     PutInForce(ChannelId),
-    /// Tell these queues (by group id) that the session has ended. Nothing may be sent to them
-    /// after that.
+    /// Tell these queues (by group id) that the session has ended. Nothing may be sent to those
+    /// queues afterwards.
     EndSession(Vec<GroupId>),
     /// Delete the session's exclusive queues.
     EndExclusive,
-    /// Send a direct reply to its requester.
+    /// Send a direct reply (RabbitMQ's direct reply-to) to the client that has made the request.
     Reply(Box<Reply>),
     /// Ask the other nodes how many connections and channels they count for the session's virtual
     /// host and user, before the connection (`None`) or this channel is opened.
     CountConnections(Option<ChannelId>),
-    /// Find out who the client is, by the chain of backends.
+    /// Authenticate the client with the configured chain of login backends.
     LogIn(Box<Credentials>),
-    /// Check a new token, with these backends only.
+    /// Check the new token with which a client renews its login, with these backends only.
     Renew(BackendPair, Box<Credentials>),
     /// Ask the user's backend for a permission in the session's virtual host.
     Ask(Box<Asking>),
@@ -203,12 +213,14 @@ pub struct Session {
     login: opening::Login,
     /// Set while the session takes the steps of [`Session::connect`].
     pending_connect: Option<Box<connect::PendingConnect>>,
-    /// Why the shell has to end the relay, in [`Phase::Relayed`].
+    /// In [`Phase::Relayed`], where the client's bytes are passed on to another broker: the reason
+    /// why the shell has to close the connection, once there is one.
     pub relay_end: Option<String>,
     /// The user for whom the session acts. Before the login it has no permissions.
     principal: Arc<Principal>,
     /// The principal's name as logs, errors and listings show it. Nothing is looked up by it.
     user: UserName,
+    /// The state of a renewal of the client's token, while one is under way.
     renewal: Option<renewal::Renewal>,
     vhost: VhostName,
     io: io::Io,
@@ -216,18 +228,24 @@ pub struct Session {
     counts: Arc<ConnectionCounts>,
     /// Includes this session in `counts` while its virtual host is open.
     counted: Option<CountedConnection>,
+    /// For each open channel, the record of its unconfirmed publishes and unsettled deliveries.
     ledgers: ledger::Ledgers,
-    /// For a client that forwards messages: the publishes that a queue has refused. They are
-    /// confirmed all the same.
+    /// For a shovel or federation link: the sequence numbers of the publishes that a queue has
+    /// refused, each with the cause. Such publishes are reported here, and are acked instead of
+    /// nacked.
     pub(crate) misses: Option<VecDeque<(u64, NackCause)>>,
-    /// The request that each channel waits for.
+    /// For each channel with an unanswered request: what the request waits for.
     operations: FxHashMap<ChannelId, Operation>,
     /// When the first [`Operation::FindRequester`] times out.
     requester_deadline_ms: Option<u64>,
-    /// The events that the protocol has not got yet. The deliveries in `arrived` follow them.
+    /// The events that were not yet passed to the protocol. The deliveries in `arrived` follow
+    /// them.
     events: VecDeque<Event>,
+    /// The latest events from a queue, while their deliveries are passed to the protocol one by
+    /// one.
     arrived: Option<events::ArrivedEvents>,
-    /// A reusable buffer for what the queue clients report.
+    /// A reusable buffer for the confirms, replies and timeouts that the session's per-queue
+    /// clients report.
     notices: Vec<QueueNotice>,
     queues: Queues,
     /// The consumers by their ids, which the session assigns.
@@ -235,32 +253,40 @@ pub struct Session {
     effects: Vec<Effect>,
     /// Number of changes that were proposed to the metadata group and have no outcome yet.
     submitted: u32,
+    /// The session's access to the node's registry of channels that consume direct replies.
     replies: RegistryHandle,
     replies_in_transit: RepliesInTransit,
     /// The session has declared at least one exclusive queue, which must be deleted when it ends.
     owns_exclusive: bool,
-    /// Cost of this turn: the routing steps of [`Work`](warren_model::exchange::Work), plus one for
-    /// each queue that a message went to, and for each delivery or consumer that a request visited.
+    /// An estimate of the processor time that this turn has used, in steps: the routing steps of
+    /// [`Work`](warren_model::exchange::Work), plus one for each queue that a message went to, and
+    /// for each delivery or consumer that a request visited.
     work: u32,
-    /// The firehose is on for the virtual host, see [`trace`]. Read once per turn.
+    /// Whether RabbitMQ's firehose tracer is on for the virtual host, see [`trace`]. Read once per
+    /// turn.
     is_traced: bool,
-    /// What has happened in this turn, if the node publishes events.
+    /// The logins, and the starts and ends of the connection, its channels and its consumers, in
+    /// this turn. Only collected if the node publishes events.
     activity: Vec<activity::Activity>,
-    /// The session publishes the node's events: to an internal exchange, also during alarms, and
-    /// without statistics.
+    /// Whether this is the internal session that publishes the node's events. It may publish to an
+    /// internal exchange, also during alarms, and is left out of the statistics.
     pub(crate) is_event_source: bool,
     /// Counters for the node's statistics.
     tally: SessionTally,
     /// Large messages that were not yet sent to all their queues.
     deferred: deferred::Deferred,
     history_reads: HistoryReads,
+    /// The cache from exchange and routing key to queues.
     routes: Routes,
     /// Queues that this session knows are deleted, because it had a consumer on them. Routing skips
     /// them while the metadata still contain them.
     ended_queues: Vec<GroupId>,
+    /// Gives access to this node's latest copy of the metadata.
     view: View,
+    /// The snapshot of the metadata for this turn, taken at its first use.
     catalog: Option<Arc<Catalog>>,
     rng: StdRng,
+    /// The id that the next consumer gets.
     next_consumer: u32,
     /// The number of queues, exchanges and bindings that the session has created. Large ones count
     /// several times.
@@ -269,7 +295,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// The session of a client that has just connected.
+    /// Creates the session of a client that has just connected.
     pub fn new(
         limits: Arc<Limits>,
         neighbours: &Neighbours,
@@ -355,18 +381,21 @@ impl Session {
         &self.limits
     }
 
-    /// The time of this turn, on the shell's clock.
+    /// The time at which the session began to handle the current input or event, in milliseconds on
+    /// the shell's clock.
     #[inline]
     pub fn now_ms(&self) -> u64 {
         self.now_ms
     }
 
-    /// Removes and returns the effects that the shell has to perform.
+    /// Removes and returns the effects: the actions with IO that the shell has to carry out for the
+    /// session.
     pub fn take_effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.effects)
     }
 
-    /// Begins a turn. The metadata are read anew in it.
+    /// Prepares the session to handle new input or events: sets the time, and refreshes what the
+    /// session has cached from the metadata.
     fn begin_turn(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
         self.io.has_lease = self.view.lease().is_held();
@@ -378,8 +407,8 @@ impl Session {
         self.routes.validate(self.view.routing_version());
     }
 
-    /// Ends a turn. Drops its snapshot of the metadata: an idle session would keep outdated
-    /// metadata in memory.
+    /// Cleans up after the session has handled its input and events. Drops the session's snapshot
+    /// of the metadata, because an idle session would otherwise keep outdated metadata in memory.
     pub fn end_turn(&mut self) {
         self.catalog = None;
         self.work = 0;
@@ -403,19 +432,21 @@ impl Session {
         }
     }
 
-    /// Adds to the cost of this turn. A turn that has cost too much takes no further input, so that
-    /// the thread's other clients are served.
+    /// Adds `steps` to the estimated processor time of the current turn. Once that reaches its
+    /// limit, the session takes no further input in this turn, so that the thread's other clients
+    /// are served.
     pub fn add_work(&mut self, steps: usize) {
         let steps = u32::try_from(steps).unwrap_or(u32::MAX);
         self.work = self.work.saturating_add(steps);
     }
 
-    /// The cost of this turn so far.
+    /// The estimated processor time that the current turn has used so far, in steps.
     pub fn work(&self) -> u32 {
         self.work
     }
 
-    /// The snapshot of the metadata that this turn uses.
+    /// This node's snapshot of the cluster's metadata. It stays the same until the session has
+    /// handled the current input or event.
     pub fn catalog(&mut self) -> Arc<Catalog> {
         let view = &self.view;
         Arc::clone(self.catalog.get_or_insert_with(|| view.catalog()))

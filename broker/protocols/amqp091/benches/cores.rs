@@ -1,4 +1,5 @@
-//! Per-message cost of the cores on the message path, without threads, sockets, log or disk.
+//! Measures the cost per message of the state machines on a message's path (connection, session and
+//! queue), without threads, sockets, log or disk.
 //!
 //! `cargo bench -p warren-amqp091 --bench cores`; throughput is in messages.
 
@@ -171,7 +172,8 @@ fn queues(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// How long a single entry that concerns a million messages keeps the queue's thread busy.
+/// Measures how long a single log entry that affects a million messages keeps the queue's thread
+/// busy.
 fn long_entries(criterion: &mut Criterion) {
     const ENTRIES: u64 = 10_000;
     let apply = |machine: &mut QueueMachine, index, time_ms, batch: &Bytes| {

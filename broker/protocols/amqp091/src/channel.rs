@@ -1,12 +1,13 @@
 //! An AMQP channel: assembles messages from frames, translates methods in order into requests to
-//! the session, and its answers back.
+//! the session, and translates the session's answers into reply methods. The *session* is the
+//! broker's protocol-independent state for the client.
 //!
 //! ```text
 //!  frames --> [assembly] --> method --> a request to the session; later frames wait for its answer
 //!                 '--> message --> its queues, with a sequence number if confirms are on
 //! ```
 //!
-//! It sees neither the socket nor other channels. A method that fails returns a [`Fault`];
+//! A channel sees neither the socket nor other channels. A method that fails returns a [`Fault`];
 //! `connection.rs` decides whether that closes the channel or the connection.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -43,8 +44,8 @@ mod waiting;
 const BODY_SIZE_HARD_MAX: u64 = 512 << 20;
 /// Memory that a body frame's payload takes up in addition to its bytes.
 const PART_COST: usize = 64;
-/// Smaller slices of a read buffer are copied if they have to be kept, because a slice keeps the
-/// whole buffer in memory.
+/// A slice of a read buffer that is shorter than this is copied if it has to be kept, because a
+/// slice keeps the whole buffer in memory.
 const KEPT_SLICE_MIN: usize = 64 << 10;
 
 /// What the connection has to do after a frame was handled.
@@ -77,8 +78,8 @@ struct PartialMessage {
     parts: Vec<Bytes>,
     /// The number of body bytes that are still to come.
     missing_len: u64,
-    /// The memory in bytes that the message takes up so far. While the message waits for a frame,
-    /// this is its part of [`Client::unfinished_bytes`].
+    /// The memory in bytes that the message takes up so far. While the message waits for its next
+    /// frame, this amount is included in [`Client::unfinished_bytes`].
     cost: usize,
 }
 
@@ -106,8 +107,8 @@ pub(crate) struct Channel {
     waiting: Option<Reply>,
     /// Frames that were received while the channel was waiting.
     pub(crate) held: VecDeque<Frame>,
-    /// Class and method id of the method being handled or waited for, for channel.close or
-    /// connection.close.
+    /// The class id and method id of the method that is being handled or waited for. If that method
+    /// fails, channel.close or connection.close reports them.
     method_id: (u16, u16),
     /// The prefetch limit of each consumer that starts later, set by basic.qos without `global`.
     prefetch: u16,
@@ -180,8 +181,8 @@ impl Channel {
         }
     }
 
-    /// Copies the beginning of a partly received message out of the read buffer. Otherwise each of
-    /// thousands of channels could keep a buffer in memory.
+    /// Copies the exchange name, routing key and properties of a partly received message out of the
+    /// read buffer. Otherwise each of thousands of channels could keep a read buffer in memory.
     pub(crate) fn release_read_buffer(&mut self) {
         let address = match &mut self.assembly {
             None => return,
@@ -303,7 +304,8 @@ impl Channel {
         message.cost += part.len() + PART_COST;
 
         if !part.is_empty() {
-            // The last part is published at once, so it may keep the read buffer.
+            // The message is published as soon as its last part arrives, so that part need not be
+            // copied out of the read buffer.
             let is_last = message.missing_len == 0;
             let part = if is_last { part } else { copy_if_small(part) };
             message.parts.push(part);
@@ -336,8 +338,8 @@ impl Channel {
         result
     }
 
-    /// Performs a method, or makes a request to the session whose answer the channel then waits
-    /// for.
+    /// Handles one method from the client. It is either executed at once, or becomes a request to
+    /// the session, for whose answer the channel then waits.
     fn on_method(&mut self, client: &mut Client, method: Method) -> Result<Step, Fault> {
         match method {
             Method::BasicPublish {
@@ -483,7 +485,8 @@ impl Channel {
             .ok_or_else(|| Fault::new(ReplyCode::NotFound, "no previously declared queue"))
     }
 
-    /// Tells the client of an event for this channel.
+    /// Translates an event from the session, such as a delivery or a confirm, into frames for the
+    /// client.
     #[inline]
     pub(crate) fn on_event(&mut self, client: &mut Client, event: Event) -> Result<(), Fault> {
         match event {
@@ -576,7 +579,8 @@ fn copy_if_small(bytes: Bytes) -> Bytes {
 }
 
 impl Channel {
-    /// Publishes a message. One that asks for a direct reply gets this channel's reply-to name.
+    /// Publishes a completely received message. If its reply-to is `amq.rabbitmq.reply-to`, that is
+    /// replaced with the name that routes direct replies to this channel.
     fn on_message(
         &self,
         client: &mut Client,
@@ -601,8 +605,8 @@ impl Channel {
     }
 
     /// Hands a message to the session, and returns it to the client if it is mandatory and has no
-    /// route. If the user's backend must first decide on a permission, the message waits in
-    /// [`Client::undecided`].
+    /// route. If the user's authorization backend must first decide on a permission, the message
+    /// waits in [`Client::undecided`].
     #[inline]
     pub(crate) fn publish(&self, client: &mut Client, message: &Message<'_>) -> Result<(), Fault> {
         let result = decided(client.session.publish(self.id, message, None));

@@ -1,7 +1,9 @@
 //! One connection: decodes frames, and keeps the table of channels.
 //!
-//! Frames are handled here, methods in the channel. A channel that waits for an answer holds its
-//! further frames while the other channels continue.
+//! This file handles frames, and `channel.rs` handles the methods in them. A channel that waits for
+//! an answer from the session *holds* (buffers) its further frames, while the other channels
+//! continue. The *session* is the broker's protocol-independent state for the client. It limits the
+//! work for one event, such as a socket read, so that other clients on the thread are served too.
 
 use bytes::{Buf as _, BytesMut};
 use rustc_hash::FxHashMap;
@@ -32,7 +34,8 @@ const CONTROL_CHANNEL: u16 = 0;
 /// A connection.close from the client that waits until the channels have handled earlier frames.
 struct PendingClose {
     reply_text: ShortStr,
-    /// When the connection closes even if frames are still held, on the session's clock.
+    /// When the connection closes even if channels still have buffered frames, on the session's
+    /// clock.
     deadline_ms: u64,
 }
 
@@ -48,8 +51,7 @@ pub struct Connection {
     requests: requests::Requests,
     /// The channel of the last frame.
     last_channel: u16,
-    /// Channels that have stopped waiting, and may handle their buffered frames at the end of the
-    /// turn.
+    /// The channels that have stopped waiting. `finish_work` handles their buffered frames.
     resumable: Vec<u16>,
     pending_close: Option<PendingClose>,
 }
@@ -100,7 +102,8 @@ impl Protocol for Connection {
         }
     }
 
-    /// Handles the held frames of channels that can continue.
+    /// Handles the buffered frames of the channels that no longer wait, and then completes the
+    /// client's connection.close if it is due.
     fn finish_work(&mut self) {
         while self.client.session.may_work() {
             let Some(number) = self.next_channel_to_resume() else {
@@ -110,7 +113,8 @@ impl Protocol for Connection {
         }
         self.continue_close();
 
-        // Closed channels are no longer counted, so their slots must not stay allocated.
+        // Shrink the table, because the memory accounting does not count the slots of closed
+        // channels.
         if self.channels.capacity() > 4 * self.channels.len() + 16 {
             self.channels.shrink_to_fit();
         }
@@ -196,7 +200,7 @@ impl FrameReader for Connection {
 }
 
 impl Connection {
-    /// A connection that was just accepted.
+    /// Creates the state for a connection that was just accepted.
     pub fn new(session: Session) -> Self {
         Self {
             has_header: false,
@@ -229,7 +233,8 @@ impl Connection {
         }
     }
 
-    /// Publishes the message that has waited for the user's backend, if its channel is still open.
+    /// Publishes the message that has waited for the authorization backend's decision, if its
+    /// channel is still open.
     fn publish_undecided(&mut self) {
         let Some((number, message)) = self.client.undecided.take() else {
             return;
@@ -245,13 +250,15 @@ impl Connection {
         }
     }
 
-    /// Takes a channel that has got its answer or, failing that, one whose request may start now.
+    /// Picks the next channel whose buffered frames can be handled. A channel that has got its
+    /// answer from the session comes first, and then one whose request was held back by the limit
+    /// on requests in flight.
     fn next_channel_to_resume(&mut self) -> Option<u16> {
         self.resumable.pop().or_else(|| self.next_waiting_request())
     }
 
-    /// Handles a channel's held frames until it has none, must wait again, or the turn has done its
-    /// share of work.
+    /// Handles a channel's buffered frames until none is left, the channel must wait again, or the
+    /// session's work budget for this event is used up.
     fn resume_channel(&mut self, number: u16) {
         while let Some(frame) = self.channels.get(&number).and_then(Channel::next_held) {
             if !self.try_admit(&frame) {
@@ -265,7 +272,8 @@ impl Connection {
             self.run_channel(number, frame);
 
             if !self.client.session.may_work() {
-                // A channel that waits is listed again when it gets its answer.
+                // The budget is used up, so continue later. A channel that waits is added to
+                // `resumable` when it gets its answer.
                 if self.channels.get(&number).is_some_and(Channel::can_resume) {
                     self.resumable.push(number);
                 }
@@ -324,8 +332,9 @@ impl Connection {
         }
     }
 
-    /// Blocks the connection after this frame if it is part of a publish, so not even its first
-    /// message is stored.
+    /// Called during a memory or disk alarm. If the frame is part of a publish, stops reading the
+    /// client's input after this frame, and sends connection.blocked if the client supports that.
+    /// Blocking already at basic.publish means that not even the first message is stored.
     #[cold]
     fn block_if_publishing(&mut self, frame: &Frame) {
         let is_part_of_publish = match frame.kind {
@@ -345,10 +354,12 @@ impl Connection {
         }
     }
 
-    /// Handles a frame on its channel, or holds it if the channel must wait.
+    /// Lets the frame's channel handle the frame, or buffers it if the channel must wait. A frame
+    /// with an unused number opens a channel.
     fn on_channel_frame(&mut self, frame: Frame) {
         let number = frame.channel;
-        // The previous channel may have begun a message that it does not finish for long.
+        // The previous channel may be in the middle of a message for a long time, and must not keep
+        // the read buffer in memory meanwhile.
         let previous = std::mem::replace(&mut self.last_channel, number);
         if previous != number
             && let Some(channel) = self.channels.get_mut(&previous)
@@ -367,7 +378,8 @@ impl Connection {
         }
     }
 
-    /// Lets a channel handle a frame now, and closes the channel if that is the result.
+    /// Lets a channel handle a frame now, and acts on the result: answers a channel.close, removes
+    /// the closed channel, or reports a fault.
     fn run_channel(&mut self, number: u16, frame: Frame) {
         let Some(channel) = self.channels.get_mut(&number) else {
             return;
@@ -441,7 +453,7 @@ impl Connection {
     }
 }
 
-/// The bytes that a frame counts towards the limit on frames held for waiting channels.
+/// The size with which a buffered frame counts towards the connection's limit on buffered frames.
 fn held_len(frame: &Frame) -> usize {
     frame.payload.len() + size_of::<Frame>()
 }

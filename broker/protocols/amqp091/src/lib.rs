@@ -1,6 +1,7 @@
 //! AMQP 0-9-1 with RabbitMQ's extensions, as a translation between bytes and a session.
 //!
-//! Nothing here uses an actor, a socket or a clock.
+//! A *session* is the broker's protocol-independent state for one client. Nothing here uses an
+//! actor, a socket or a clock.
 
 use warren_session::session::{Name, Offer};
 
@@ -12,7 +13,8 @@ mod connection;
 /// The protocol header that old clients send.
 const OLD_HEADER: [u8; 8] = *b"AMQP\x01\x01\x00\x09";
 
-/// How a listener serves this protocol. It also answers clients of other revisions of 0-9.
+/// Tells a listener how to recognize and start AMQP 0-9-1 connections. Clients of other revisions
+/// of 0-9 match too, and are told the supported version.
 pub const OFFER: Offer = Offer {
     name: &Name {
         label: "amqp091",

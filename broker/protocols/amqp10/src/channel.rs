@@ -1,8 +1,14 @@
-//! An AMQP 1.0 session: its windows and its links. It is called a channel here, because a `Session`
-//! is a whole client.
+//! An AMQP 1.0 session: its flow-control windows and its links. It is called a *channel* here,
+//! because `Session` is the broker's protocol-independent state for a whole client.
 //!
-//! A channel makes one request to the session at a time, and holds its further frames until the
-//! answer has come. The broker uses the client's channel numbers and handles as its own.
+//! A channel makes one request to the `Session` at a time. Until the answer has come, it *holds*
+//! (buffers) its further frames. The broker uses the client's channel numbers and link handles as
+//! its own.
+//!
+//! A *turn* is the handling of one event, such as one socket read. Its work is counted in *steps*,
+//! so that one client cannot occupy a shared thread for long. The *user's backend* is the external
+//! service, such as LDAP, that decides on the user's permissions. The *management node* is the
+//! address `/management`, through which clients declare queues, exchanges and bindings.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -31,9 +37,9 @@ mod outgoing;
 mod source;
 mod window;
 
-/// The cost of attaching a link or of a request to the management node, in steps of a turn's work.
+/// How many steps of the session's work budget an attach or a request to the management node costs.
 const REQUEST_STEPS: usize = 100;
-/// Encoding or comparing this many bytes counts as one step of a turn's work.
+/// Encoding or comparing this many bytes costs one step of the session's work budget.
 const BYTES_PER_STEP: usize = 16;
 
 /// The state that all channels of a connection share.
@@ -43,7 +49,8 @@ pub(crate) struct Client {
     pub(crate) frame_max: u32,
     /// The memory that the channels take up, which counts towards the connection's budgets.
     pub(crate) buffered: Buffered,
-    /// The bytes that the client has transferred since an alarm has closed its windows.
+    /// The payload bytes that the client has transferred since a memory or disk alarm closed the
+    /// incoming windows.
     bytes_despite_alarm: usize,
     /// A reusable buffer for the first sections of a delivery.
     head: BytesMut,
@@ -72,7 +79,8 @@ enum Failure {
     Link(Fault),
     /// A fault that ends the whole channel.
     Channel(Fault),
-    /// The user's backend has yet to decide on a permission. The step is repeated afterwards.
+    /// The user's authorization backend has yet to decide on a permission. The step is repeated
+    /// after the decision.
     Undecided,
 }
 
@@ -94,7 +102,8 @@ impl From<Refusal> for Failure {
     }
 }
 
-/// Whether a step has left a request with the session.
+/// Whether a step, such as a part of an attach, is complete or waits for an answer from the
+/// session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     /// The step has made a request, and the channel must wait for the session's answer.
@@ -103,13 +112,14 @@ pub(crate) enum Progress {
     Done,
 }
 
-/// What a channel waits for, while it holds further frames.
+/// What a channel waits for. It buffers its further frames meanwhile.
 enum Waiting {
-    /// The session's answer, to answer the client's begin.
+    /// The session's answer to the opening of the channel. The client's begin is answered then.
     Begin,
-    /// The session's answer, to continue the attach with this frame body.
+    /// The session's answer to a request that an attach has made. The bytes are the attach frame's
+    /// body, with which the attach continues.
     Attach(Bytes),
-    /// The deletion of a link's temporary queue, to answer the client's detach.
+    /// The deletion of a link's temporary queue. The client's detach is answered then.
     Detach { handle: u32, closed: bool },
     /// The session's answer to a request to the management node.
     Management {
@@ -119,12 +129,12 @@ enum Waiting {
     },
     /// Room in the output: the client must read its answers before it gets more.
     Reader,
-    /// The decision of the user's backend, to repeat a step. The bytes are the attach frame's body,
-    /// or the message.
+    /// The authorization backend's decision on a permission, after which the step is repeated. The
+    /// bytes are the attach frame's body, or the message.
     Undecided(UndecidedStep, Bytes),
 }
 
-/// A step that is repeated when the user's backend has decided on a permission.
+/// An operation that is repeated when the user's authorization backend has decided on a permission.
 enum UndecidedStep {
     Attach,
     /// A publish on the link with this handle.
@@ -146,7 +156,7 @@ pub(crate) struct Channel {
     handle_max: u32,
     /// The links, by handle.
     links: BTreeMap<u32, Box<Link>>,
-    /// The handles of consumers' links, by consumer id.
+    /// The handle of the outgoing link of each consumer, by consumer id.
     consumers: BTreeMap<u32, u32>,
     unconfirmed: Unconfirmed,
     transfers: Transfers,
@@ -174,28 +184,32 @@ impl Channel {
         })
     }
 
-    /// Whether a new frame must be held, because the channel waits or holds earlier frames.
+    /// Whether a new frame must be buffered for later, because the channel waits or has buffered
+    /// earlier frames.
     pub(crate) fn must_hold(&self) -> bool {
         self.waiting.is_some() || !self.held.is_empty()
     }
 
-    /// Whether the channel waits until the client has read earlier answers.
+    /// Whether the channel waits for the client to read the management node's earlier answers from
+    /// the socket.
     pub(crate) fn awaits_reader(&self) -> bool {
         matches!(self.waiting, Some(Waiting::Reader))
     }
 
-    /// Whether the channel holds frames, and waits no longer.
+    /// Whether the channel has buffered frames, and is no longer waiting, so that it can handle
+    /// them.
     pub(crate) fn can_resume(&self) -> bool {
         self.waiting.is_none() && !self.held.is_empty()
     }
 
-    /// Keeps a copy of a frame's body. A slice would keep the whole read buffer.
+    /// Buffers a frame's body until the channel can handle it. The body is copied, because a slice
+    /// would keep the whole read buffer in memory.
     pub(crate) fn hold(&mut self, client: &mut Client, body: &[u8]) {
         client.buffered.held += size_of::<Bytes>() + body.len();
         self.held.push_back(Bytes::copy_from_slice(body));
     }
 
-    /// Removes and returns the body of the oldest held frame.
+    /// Removes and returns the body of the oldest buffered frame.
     pub(crate) fn take_held(&mut self, client: &mut Client) -> Option<Bytes> {
         let body = self.held.pop_front()?;
         client.buffered.held -= size_of::<Bytes>() + body.len();
@@ -205,8 +219,8 @@ impl Channel {
         Some(body)
     }
 
-    /// Takes over the frames that the `ended` channel with the same number holds. This channel must
-    /// just have begun.
+    /// Takes over the buffered frames of `ended`, the previous channel with the same number. This
+    /// channel must just have begun, and so have no buffered frames of its own.
     pub(crate) fn take_over_held(&mut self, ended: &mut Self) {
         self.held = std::mem::take(&mut ended.held);
     }
@@ -265,7 +279,8 @@ impl Channel {
         Ok(())
     }
 
-    /// Continues with what has waited for the session's answer. An error ends the channel.
+    /// Continues the operation in `waiting`, now that the session has answered its request with
+    /// `result`. An error ends the channel.
     fn on_answer(
         &mut self,
         client: &mut Client,
@@ -291,8 +306,8 @@ impl Channel {
         Ok(())
     }
 
-    /// Repeats the step that has waited for the user's backend, if there is one. An error ends the
-    /// channel.
+    /// Repeats the attach, publish or management request that has waited for the authorization
+    /// backend's decision, if there is one. An error ends the channel.
     pub(crate) fn on_decided(&mut self, client: &mut Client) -> Result<(), Fault> {
         let (step, bytes) = match self.waiting.take() {
             Some(Waiting::Undecided(step, bytes)) => (step, bytes),
@@ -311,7 +326,8 @@ impl Channel {
         }
     }
 
-    /// The size of the frame or message that waits for the user's backend; 0 if there is none.
+    /// The size of the frame or message that waits for the authorization backend's decision; 0 if
+    /// there is none.
     pub(crate) fn undecided_bytes(&self) -> usize {
         if let Some(Waiting::Undecided(_, bytes)) = &self.waiting {
             bytes.len()
@@ -341,8 +357,9 @@ impl Channel {
         self.send_unsent(client)
     }
 
-    /// Tells the client the outcomes of its transfers, new credit, and an alarm that has begun or
-    /// ended.
+    /// Sends what has become due while the connection handled an event: the outcomes of the
+    /// client's transfers, new link credit, and changes of the incoming window, which closes during
+    /// an alarm.
     pub(crate) fn end_turn(&mut self, client: &mut Client) {
         if self.awaits_reader() && client.session.requests_max() > 0 {
             self.waiting = None;
@@ -354,7 +371,8 @@ impl Channel {
         }
     }
 
-    /// Sends end. Unsettled deliveries return to their queues and count as failed.
+    /// Ends the channel: deletes its links' temporary queues, and sends the end frame, with `fault`
+    /// as its error. Unsettled deliveries return to their queues and count as failed.
     pub(crate) fn end(&mut self, client: &mut Client, fault: Option<&Fault>) {
         let peer = client.session.endpoints().peer;
         tracing::debug!(%peer, channel = self.id.number, ?fault, "session ended");

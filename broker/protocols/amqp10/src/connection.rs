@@ -1,4 +1,8 @@
-//! One connection: protocol headers, SASL, open and close, and the table of channels.
+//! One AMQP 1.0 connection: protocol headers, SASL, open and close, and the table of channels.
+//!
+//! A *channel* here is an AMQP 1.0 session. The *session* is the broker's protocol-independent
+//! state for the whole client. A channel that waits for an answer from the session *holds* its
+//! later frames: it buffers them, and handles them in order afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,10 +29,11 @@ use crate::codec::{Fault, Frame, Performative, frame};
 const FRAME_MAX_UNOPENED: u32 = 8_192;
 /// The shortest idle timeout that a client may ask for, as in RabbitMQ.
 const IDLE_TIMEOUT_MS_MIN: u32 = 1_000;
-/// The maximum size of a SASL frame on a node whose passwords may be tokens. AMQP 0-9-1 allows as
-/// much.
+/// The maximum size of a SASL frame on a node with an external login backend, where a password may
+/// be a long token. AMQP 0-9-1 has the same limit.
 const FRAME_MAX_TOKEN: u32 = 64 << 10;
-/// How often a channel checks whether the client has read enough for its next request.
+/// How often a channel that waits for the client to read its output checks whether it may handle
+/// the next request.
 const READER_POLL_MS: u64 = 10;
 /// The code of a sasl-outcome after a successful login.
 const SASL_OK: u8 = 0;
@@ -48,17 +53,18 @@ enum Stage {
     Open,
     /// Any frames: the broker has sent its open.
     Frames,
-    /// The frames that channels still hold. The client has sent close, which is answered after
-    /// them.
+    /// The client has sent close. The frames that channels have buffered are handled first, and
+    /// then the close is answered.
     Draining,
 }
 
 /// Where a frame that is about to be handled comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FrameOrigin {
-    /// The frame is new to its channel, so it must not overtake those that the channel holds.
+    /// The frame is new to its channel, so it must not overtake the frames that the channel has
+    /// buffered.
     Input,
-    /// The frame is the oldest one that its channel has held.
+    /// The frame is the oldest one that its channel had buffered.
     Held,
 }
 
@@ -69,10 +75,11 @@ pub struct Connection {
     container_id: String,
     channel_max: u16,
     channels: BTreeMap<u16, Box<Channel>>,
-    /// The numbers of channels that have ended. Frames for them may have been on their way, and are
-    /// ignored.
+    /// The numbers of channels that have ended. The client may have sent frames for them before it
+    /// learned of the end, and those frames are ignored.
     ended: BTreeSet<u16>,
-    /// The client has renewed its token, and not all links were checked again yet.
+    /// The client has renewed its token, and the login backend has yet to decide on the permissions
+    /// of some links.
     has_unchecked_links: bool,
 }
 
@@ -253,7 +260,7 @@ impl FrameReader for Connection {
 }
 
 impl Connection {
-    /// A connection that was just accepted.
+    /// Creates the state for a connection that was just accepted.
     pub fn new(session: Session) -> Self {
         Self {
             channel_max: session.limits().sessions_max - 1,
@@ -266,8 +273,8 @@ impl Connection {
         }
     }
 
-    /// Takes the oldest held frame of the first channel that waits no longer. Returns the channel's
-    /// number and the frame's body.
+    /// Finds the first channel that has buffered frames and no longer waits, and takes its oldest
+    /// frame. Returns the channel's number and the frame's body.
     fn take_resumable_frame(&mut self) -> Option<(u16, Bytes)> {
         let mut channels = self.channels.iter_mut();
         let (&number, channel) = channels.find(|(_, channel)| channel.can_resume())?;
@@ -323,7 +330,8 @@ impl Connection {
         }
     }
 
-    /// Decodes a frame's body, and performs it if the session's phase allows that.
+    /// Decodes a frame's body and handles its performative, if the connection's phase allows that
+    /// performative. A channel that is waiting buffers the frame instead.
     fn try_handle_body(
         &mut self,
         number: u16,
@@ -474,7 +482,8 @@ impl Connection {
         self.ended.insert(number);
         channel.end(&mut self.client, fault);
 
-        // The client may have begun another session on this channel already.
+        // The buffered frames may include a begin that reuses this channel number. The new channel
+        // then takes over the remaining frames.
         while let Some(body) = channel.take_held(&mut self.client) {
             self.handle_body(number, &body, FrameOrigin::Input);
             if let Some(next) = self.channels.get_mut(&number) {
@@ -484,7 +493,8 @@ impl Connection {
         channel.forget(&mut self.client);
     }
 
-    /// Ends the channels with a link that the user could no longer attach.
+    /// Checks the permissions of all links again after the client has renewed its token. Ends each
+    /// channel with a link that the user may no longer use.
     fn check_access(&mut self) {
         let mut has_undecided_links = false;
         self.try_on_each_channel(|channel, client| {
@@ -513,14 +523,15 @@ impl Connection {
         }
     }
 
-    /// Whether the client has sent close, and no channel holds an earlier frame.
+    /// Whether the client's close can be answered now: no channel has an earlier frame buffered.
     fn is_close_due(&self) -> bool {
         self.stage == Stage::Draining
             && self.client.buffered.held == 0
             && self.client.session.phase() == Phase::Running
     }
 
-    /// Ends the session if the client's close is due. The session then has it answered.
+    /// Ends the session if the client has sent close and all earlier frames are handled. The
+    /// broker's close is sent later, upon `Event::CloseAnswerDue`.
     fn answer_close(&mut self) {
         if self.is_close_due() && self.client.session.may_work() {
             self.client.session.end(End::ByClient(""));
@@ -536,8 +547,8 @@ impl Connection {
             let peer = self.client.session.endpoints().peer;
             tracing::warn!(%peer, %fault, "connection closed");
             if self.stage == Stage::Open {
-                // A close may only follow an open, which clients take for success: they would
-                // reconnect for ever.
+                // A close may only follow an open. Clients take the broker's open for success, and
+                // would reconnect forever. So the socket is closed without either frame.
                 return self.client.session.end(End::Refuse);
             }
             let error = Some(fault.error());

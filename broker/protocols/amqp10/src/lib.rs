@@ -7,6 +7,10 @@
 //!      └─ outgoing link: a consumer, direct replies, or the management node's answers
 //! ```
 //!
+//! The `Session` is the broker's protocol-independent state for one client. A ledger records a
+//! channel's unconfirmed publishes and unsettled deliveries. The management node is the address
+//! `/management`, through which clients declare queues, exchanges and bindings.
+//!
 //! Nothing here uses an actor, a socket or a clock.
 
 use warren_session::session::{Name, Offer};
@@ -18,7 +22,8 @@ pub mod codec;
 mod connection;
 mod management;
 
-/// How a listener serves this protocol. It answers any first bytes, so it is the last of its port.
+/// Tells a listener how to recognize and start AMQP 1.0 connections. The empty prefix matches any
+/// first bytes, so this protocol must be the last one that a port tries.
 pub const OFFER: Offer = Offer {
     name: &Name {
         label: "amqp10",

@@ -1,8 +1,9 @@
-//! RabbitMQ's management node, through which its clients declare queues, exchanges and bindings.
+//! RabbitMQ's management node: the AMQP 1.0 address through which clients declare queues, exchanges
+//! and bindings. "Node" is AMQP 1.0's term for anything with an address, and not a cluster node.
 //!
-//! A request is HTTP in a message: `subject` is the method, `to` the path, and the body one value.
-//! The answer's `subject` is the status. It travels on the link that has the same name as the
-//! request's.
+//! A request is an HTTP request encoded as a message: `subject` is the method, `to` is the path,
+//! and the body is one AMQP value. The answer's `subject` is the HTTP status. The answer is sent on
+//! the outgoing link that has the same name as the request's link.
 
 use std::sync::Arc;
 
@@ -32,7 +33,7 @@ pub(crate) const ADDRESS: &str = "/management";
 /// An amqp-value section with null.
 const NULL_BODY: &[u8] = b"\x00\x53\x77\x40";
 
-/// A request that has not been answered yet.
+/// A request to the management node that has not been answered yet.
 #[derive(Default)]
 pub(crate) struct Call {
     /// The request's encoded message-id, which becomes the answer's correlation-id.
@@ -40,7 +41,8 @@ pub(crate) struct Call {
     operation: Operation,
 }
 
-/// What a request has asked for, as far as its answer depends on more than the session's result.
+/// What a request has asked for. Only those operations have a variant whose answer cannot be built
+/// from the session's result alone.
 #[derive(Default)]
 enum Operation {
     #[default]
@@ -55,9 +57,9 @@ enum Operation {
     Purge(String),
     /// To add or remove a binding.
     ChangeBinding,
-    /// To list bindings. These were found.
+    /// To list bindings. Holds the bindings that were found.
     ListBindings(Vec<Arc<Binding>>),
-    /// An HTTP method that the path does not have.
+    /// The request has an HTTP method that its path does not support.
     UnknownMethod,
 }
 
@@ -278,8 +280,9 @@ impl Call {
         Ok(())
     }
 
-    /// Asks the session to remove the binding that the `parameters` of its location identify. If
-    /// there is no such binding, the request is done.
+    /// Asks the session to remove a binding. `parameters` is the last segment of the binding's
+    /// location, the path that a listing gives for it. If there is no such binding, the request
+    /// succeeds at once.
     fn unbind(
         &mut self,
         session: &mut Session,
@@ -306,8 +309,9 @@ impl Call {
         Ok(Progress::Done)
     }
 
-    /// Builds the message that answers the request. A missing permission is not answered, but
-    /// returned as an error, which ends the AMQP 1.0 session.
+    /// Builds the message that answers the request, from the session's `result`. If the user lacks
+    /// a permission, there is no answer: the refusal is returned as an error, which ends the AMQP
+    /// 1.0 session.
     pub(crate) fn answer(
         self,
         session: &mut Session,
@@ -412,7 +416,7 @@ impl Call {
         Some(status)
     }
 
-    /// The explanation for a refused request. Some operations word it differently from the session.
+    /// The explanation for a refused request. For some operations it replaces the session's text.
     fn refusal_text(&self, vhost: &str, refusal: Refusal) -> String {
         match (refusal.reason, &self.operation) {
             (Reason::NotFound, Operation::GetQueue(name)) => {
@@ -440,8 +444,9 @@ struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// Checks that `body` is a map with no other keys than the boolean `flags`, the short `texts`,
-    /// and `arguments`. An error calls a wrong key a `field_noun`.
+    /// Checks that `body` is a map with only the allowed keys: those in `flags` with a boolean,
+    /// those in `texts` with a short string, and `arguments` with a map. `field_noun` is the word
+    /// for a key in error texts, such as "queue property".
     fn parse(
         body: Value<'a>,
         field_noun: &str,
@@ -562,8 +567,8 @@ struct Route<'a> {
 }
 
 impl<'a> Route<'a> {
-    /// Builds a route from a request's fields, and refuses if one is missing. A destination queue
-    /// takes precedence over a destination exchange.
+    /// Collects a binding's source, destination and key from a request's fields, and fails if one
+    /// is missing. A destination queue takes precedence over a destination exchange.
     fn new(
         source: Option<&'a str>,
         destination_queue: Option<&str>,
@@ -590,8 +595,9 @@ fn parameter<'a>(parameters: &'a str, separator: char, name: &str) -> Option<&'a
     pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
 }
 
-/// Finds the bindings with the source, destination and key in `parameters`. They differ only in
-/// their arguments. The user needs the permissions to add such a binding.
+/// Finds the bindings with the source, destination and key in `parameters`. There may be several,
+/// which differ only in their arguments. The user needs the same permissions as for adding such a
+/// binding.
 fn find_bindings(
     session: &mut Session,
     parameters: &str,
@@ -643,7 +649,8 @@ fn find_bindings(
     Ok(found)
 }
 
-/// The hash that stands for a binding's arguments in its location; empty if there are none.
+/// A hash of a binding's arguments, which identifies them in the path for deleting the binding.
+/// Empty if there are no arguments.
 fn digest(arguments: &Table) -> String {
     if arguments.is_empty() {
         return String::new();

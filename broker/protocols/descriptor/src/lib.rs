@@ -1,5 +1,5 @@
-//! What a protocol adds to Warren. Its crate exports one [`Descriptor`], and
-//! `broker/src/protocols.rs` lists them.
+//! The interface through which a client protocol plugs into the broker. Each protocol's crate
+//! exports one [`Descriptor`], and `broker/src/protocols.rs` lists the descriptors.
 
 use warren_admin::protocols::Verb;
 use warren_config::Config;
@@ -11,7 +11,8 @@ use warren_session::session::{Limits, Name, Offer};
 
 /// Everything that one client protocol adds to the broker.
 pub struct Descriptor {
-    /// How a listener serves its clients.
+    /// Tells a listener how to recognize the protocol's clients, and how to start their
+    /// connections.
     pub offer: Offer,
     /// The protocol's own ports. `None` if it shares AMQP's ports, and so has no section in the
     /// configuration.
@@ -20,7 +21,8 @@ pub struct Descriptor {
     pub machines: &'static [MachineKind],
     /// Builds the commands that the protocol adds to the command line.
     pub commands: fn() -> Vec<Command>,
-    /// The operations that a node performs for the protocol's commands and HTTP routes.
+    /// The admin operations (verbs) that a node executes for the protocol's commands and HTTP
+    /// routes.
     pub verbs: &'static [Verb],
     /// The routes and the metrics that the protocol adds to the HTTP API.
     pub http: Option<Extension>,

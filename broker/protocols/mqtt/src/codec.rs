@@ -32,8 +32,8 @@ impl Version {
     }
 }
 
-/// A reason code of MQTT 5 (section 2.4). Before version 5, CONNACK and SUBACK encode the nearest
-/// code that they have, and decoding them gives the nearest of these.
+/// A reason code of MQTT 5 (section 2.4). Before version 5, CONNACK and SUBACK have their own
+/// return codes. Encoding chooses the nearest return code, and decoding the nearest reason code.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Code(pub u8);
 
@@ -198,7 +198,8 @@ pub struct Options {
 impl Options {
     /// The Retain Handling with which a subscription gets the retained messages.
     pub const SEND_RETAINED_ALWAYS: u8 = 0;
-    /// The Retain Handling with which a subscription gets them unless it replaces another one.
+    /// The Retain Handling with which a subscription gets the retained messages unless it replaces
+    /// another one.
     pub const SEND_RETAINED_IF_NEW: u8 = 1;
     /// The Retain Handling with which a subscription gets no retained messages.
     pub const SEND_RETAINED_NEVER: u8 = 2;

@@ -103,7 +103,8 @@ pub(super) fn commands() -> Vec<Command> {
     ]
 }
 
-/// Gives a listing the options that select a page, and the output for one.
+/// Gives a command that lists things the options that select a page, and the output format for a
+/// page.
 fn paged(command: Command) -> Command {
     command
         .arg("--from=FROM", "Begins at this client id or routing key")

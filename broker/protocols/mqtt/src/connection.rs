@@ -1,9 +1,12 @@
-//! One connection: decodes packets, passes the session's events on, and ends with the standard's
-//! codes.
+//! One MQTT connection: decodes packets, handles the events of its broker session, and reports
+//! failures with the standard's reason codes.
 //!
-//! CONNECT, SUBSCRIBE, UNSUBSCRIBE and some publishes are [jobs](job), which wait for the cluster.
-//! Acknowledgements and pings overtake a job, and all other packets stay in the input until it is
-//! done.
+//! CONNECT, SUBSCRIBE, UNSUBSCRIBE and some publishes have to wait for the cluster. Such a packet
+//! in progress is a *job*: see [jobs](job). Acknowledgements and pings overtake a job, and all
+//! other packets stay in the input until it is done.
+//!
+//! The *store* is the hidden queue with the virtual host's MQTT sessions and retained messages. The
+//! *inbox* is the queue through which this node's clean sessions get their messages.
 
 use std::sync::Arc;
 
@@ -40,13 +43,13 @@ mod subscribe;
 /// The size limit for all packets after CONNECT but PUBLISH.
 const CONTROL_SIZE_MAX: u32 = 1 << 20;
 
-/// The number by which the session tells the reply to a job's request from other replies.
+/// The number that marks a queue's reply to a request for the packet in progress.
 const JOB: u8 = 0;
 
 /// The number that marks the reply to a lookup of retained messages.
 const LOOKUP: u8 = 1;
 
-/// The number that marks the store's reply to a settlement.
+/// The number that marks the store's reply to a report of acknowledged deliveries (`Settle`).
 const SETTLE: u8 = 2;
 
 /// The most bytes that CONNACK or DISCONNECT needs beside the text of its Reason String.
@@ -60,10 +63,12 @@ pub struct Connection {
     client: Client,
     /// The session's only channel, which has confirms.
     channel: ChannelId,
-    /// The group id of the virtual host's store; 0 until it was asked for the client id.
+    /// The group id of the virtual host's MQTT store; 0 until the connection has sent its Connect
+    /// request there.
     store: GroupId,
     /// The bytes that have arrived of the incomplete packet in the input.
     unfinished: usize,
+    /// The packet in progress, which waits for the cluster or for the user's backend.
     job: Option<Box<Job>>,
     /// Set from CONNACK until the client's first packet is done: when to stop waiting for that
     /// packet.
@@ -138,6 +143,8 @@ impl Protocol for Connection {
         if let Err(fault) = self.continue_due_job() {
             self.fail(&fault);
         }
+        // A new client stops counting as connecting once its first packet is done or overdue, or
+        // has many filters.
         if let Some(due_ms) = self.first_packet_ms
             && due_ms <= self.session.now_ms()
             && self.job.as_deref().is_none_or(Job::has_many_filters)
@@ -157,7 +164,9 @@ impl Protocol for Connection {
         self.job.is_some()
     }
 
-    /// A persistent session keeps a subscription whose client has not waited for the SUBACK.
+    /// Whether a SUBSCRIBE or a PUBLISH is in progress, which has to be finished even if the client
+    /// hangs up. A persistent session keeps a subscription whose client has not waited for the
+    /// SUBACK.
     fn holds_input(&self) -> bool {
         self.job
             .as_ref()
@@ -234,7 +243,7 @@ impl Protocol for Connection {
 }
 
 impl FrameReader for Connection {
-    /// The packet's size. The packet stays in the input until it is performed.
+    /// The packet's size. The packet stays in the input until it is handled.
     type Frame = usize;
 
     fn needs_metadata(input: &[u8]) -> bool {
@@ -242,8 +251,8 @@ impl FrameReader for Connection {
     }
 
     fn before_frame(&mut self, input: &mut BytesMut) {
-        // If a DISCONNECT waited for the store, the client's next connection could take over and
-        // set off the will.
+        // A PUBLISH that waits must not hold up the DISCONNECT behind it. Otherwise the client's
+        // next connection could take over first, and set off the will.
         if packet_kind(input) != Some(kind::DISCONNECT) || !self.session.may_work() {
             return;
         }
@@ -256,7 +265,8 @@ impl FrameReader for Connection {
         self.state == State::Connected && is_ack_or_ping(input)
     }
 
-    /// A PUBLISH that is too large is refused at once, also during an alarm.
+    /// Whether the input begins with a PUBLISH that has to wait for the end of a resource alarm.
+    /// One that is too large does not wait, and is refused at once.
     fn must_await_alarm(&self, input: &[u8]) -> bool {
         packet_kind(input) == Some(kind::PUBLISH) && matches!(self.packet_size(input), Ok(Some(_)))
     }
@@ -282,8 +292,9 @@ impl FrameReader for Connection {
 
     fn perform(&mut self, size: usize, input: &mut BytesMut) -> Performed {
         if self.state == State::New {
-            // Only a client of version 5 is told why its CONNECT is malformed, and any client that
-            // its version is unknown.
+            // The version is read first, because the answer to a malformed CONNECT depends on it:
+            // only a client of version 5 is told why. Any client is told that its version is
+            // unknown.
             self.client.version = peek_version(&input[..size]).unwrap_or_default();
             self.state = State::Connecting;
         }
@@ -362,7 +373,8 @@ impl Connection {
 
     fn on_packet(&mut self, packet: Packet) -> Result<(), Fault> {
         if let Some(due_ms) = &mut self.first_packet_ms {
-            // The first packet has come, so only its job is left to wait for.
+            // The first packet has come. The client now only counts as connecting while that packet
+            // is in progress.
             *due_ms = 0;
         }
 
@@ -482,8 +494,8 @@ impl Connection {
         self.unfinished = 0;
     }
 
-    /// Passes a queue's answer to the part that has asked. `number` is [`JOB`], [`LOOKUP`] or
-    /// [`SETTLE`].
+    /// Passes a queue's answer to the part of the connection that has asked. `number` is [`JOB`],
+    /// [`LOOKUP`] or [`SETTLE`].
     fn on_reply(&mut self, number: u8, answer: Answer) -> Result<(), Fault> {
         match (number, answer) {
             (LOOKUP, Answer::Found(found)) => {

@@ -7,8 +7,11 @@
 //!
 //! So a device needs no queue and no binding of its own, and a message for all devices reaches each
 //! node once. The inbox stores nothing. While it has messages left to match, or its connections
-//! have not had their turn for earlier rounds, publishes wait unconfirmed. A connection always
-//! takes its round, and decides itself what becomes of messages that its client is too slow for.
+//! have not taken earlier rounds, publishes wait unconfirmed. A connection always takes its round,
+//! and decides itself what becomes of messages that its client is too slow for.
+//!
+//! A *round* is a batch of messages that all receiving connections share. A *step* is a unit of
+//! matching work: after a budget of steps, the inbox yields to the thread's other actors.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -56,18 +59,20 @@ struct RequestStatus {
     status: Status,
 }
 
-/// One round can be filled while the connections take the other.
+/// The most batches of messages (rounds) that the connections may have yet to take. With two, one
+/// can be filled while the connections take the other.
 const ROUNDS_MAX: usize = 2;
 
-/// A round is sent once its messages, and their copies in the connections' outputs, have this size.
+/// A batch of messages is handed to the connections once their copies of its messages have this
+/// size together.
 const ROUND_BYTES_MAX: usize = 16 << 20;
 
-/// The most keys with `*` that the inbox matches for a session, since each can make a search
-/// branch. Of further ones it only matches the words before the `*`. The session's connection does
-/// the rest, in its own turns.
+/// The most keys with `*` that the inbox matches exactly for one session, since each can make a
+/// search branch. Of further ones it only matches the words before the `*`. The session's
+/// connection does the rest, out of its own work budget.
 const BRANCHING_MAX: usize = 32;
 
-/// Visiting this many subscribers costs as much as one step of a search.
+/// Visiting this many subscribers counts as one unit of the inbox's work budget.
 const VISITS_PER_STEP: usize = 4;
 
 /// Matches an inbox's messages with the subscriptions of this node's clean sessions.
@@ -76,21 +81,21 @@ struct Inbox {
     directory: Arc<Directory>,
     bindings: Bindings,
     filters: Filters,
-    /// By binding key.
+    /// The subscribers of each binding key.
     subscriptions: BTreeMap<RoutingKey, Subscribers>,
-    /// By the numbers of their sessions.
+    /// The sessions that have subscriptions, by their numbers.
     sessions: FxHashMap<u64, Subscriber>,
     /// The publish payloads that wait to be matched.
     unmatched: VecDeque<Bytes>,
-    /// The cost of this turn so far.
+    /// The matching work since the last flush, in units of the inbox's work budget.
     steps: usize,
-    /// The messages of the next round.
+    /// The messages of the next batch for the connections.
     messages: Vec<Bytes>,
-    /// The size of the next round, counting each session's copy.
+    /// The size of the next batch, counting each session's copy.
     bytes: usize,
-    /// The sessions that get any message of the next round.
+    /// The sessions that get any message of the next batch.
     receivers: Vec<u64>,
-    /// The number of rounds that a connection has yet to take.
+    /// The number of batches that at least one connection has yet to take.
     rounds: Arc<AtomicUsize>,
 }
 
@@ -108,7 +113,7 @@ struct Subscriber {
     keys: Vec<SubscribedKey>,
     /// How many of the matched keys have `*`.
     branching: usize,
-    /// The positions of the session's messages in the next round.
+    /// The positions of the session's messages in the inbox's next batch.
     picks: Vec<u32>,
 }
 
@@ -204,12 +209,14 @@ impl Inbox {
         }
     }
 
-    /// Whether no further round may be sent until the connections have taken an earlier one.
+    /// Whether no further batch of messages may be sent until the connections have taken an earlier
+    /// one.
     fn awaits_connections(&self) -> bool {
         self.rounds.load(Ordering::Acquire) >= ROUNDS_MAX
     }
 
-    /// Adds a publish payload to the next round, if any session subscribes to it.
+    /// Matches a message with the subscriptions, and adds it to the next batch for the connections
+    /// if any session subscribes to it.
     fn fan_out(&mut self, payload: &[u8]) {
         let Ok(stored) = Stored::decode(payload) else {
             return;
@@ -248,7 +255,7 @@ impl Inbox {
         }
     }
 
-    /// Hands the messages that were matched so far to their connections, as one round.
+    /// Hands the messages that were matched so far to their connections, as one shared batch.
     fn send_round(&mut self) {
         if self.messages.is_empty() {
             return;
@@ -332,8 +339,8 @@ impl Inbox {
         }
     }
 
-    /// Removes the session with the number `id` from the subscribers of a matched key. The last one
-    /// releases the key's binding.
+    /// Removes the session with the number `id` from the subscribers of a key. If it was the last
+    /// subscriber, the key's binding is released.
     fn unsubscribe(&mut self, id: u64, key: &RoutingKey, now_ms: u64) {
         let Some(subscribers) = self.subscriptions.get_mut(key) else {
             return;
@@ -375,8 +382,8 @@ impl FanOut for Inbox {
         }
     }
 
-    /// Matches waiting messages until the turn's steps are used up. The bound is needed because a
-    /// subscriber chooses its filters, and so what it costs to match a message.
+    /// Matches waiting messages with the subscriptions until the work budget is used up. The budget
+    /// is needed because a subscriber chooses its filters, and so what it costs to match a message.
     fn work(&mut self) {
         while self.steps < TURN_STEPS_MAX as usize
             && !self.awaits_connections()

@@ -7,9 +7,11 @@
 //!                                                         └──▶ a queue for each shared subscription
 //! ```
 //!
-//! [`Connection`] translates between bytes and a session, and [`store`] and `inbox` are its state
-//! machines. None of them uses an actor, a socket or a clock. `options`, `commands`, `verbs`,
-//! `routes` and `metrics` serve operators.
+//! [`Connection`] translates between a client's bytes and its broker session. The [`store`] is a
+//! replicated, hidden queue with a virtual host's MQTT sessions, wills and retained messages. An
+//! `inbox` is a transient queue through which one node's clean sessions get their messages. None of
+//! the three uses an actor, a socket or a clock. `options`, `commands`, `verbs`, `routes` and
+//! `metrics` serve operators.
 
 use std::sync::{Arc, LazyLock};
 
@@ -81,7 +83,8 @@ pub const OFFER: Offer = Offer {
     start: |session| Box::new(Connection::new(session)),
 };
 
-/// Adapts the limits of sessions to MQTT's options. Returns the most connections of this node.
+/// Sets the session limits that follow from MQTT's options. Returns the most MQTT connections that
+/// this node accepts.
 fn configure_limits(config: &Config, limits: &mut Limits) -> usize {
     let options: &options::Mqtt = config.protocols.get();
     // Registers the counters, so that they are exported before they first count.

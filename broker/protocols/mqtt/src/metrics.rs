@@ -37,8 +37,8 @@ pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
     }
 });
 
-/// The totals of the stores that this node leads. Memory is not summed: each store has its own
-/// limit.
+/// The metrics of the MQTT stores that this node leads, by virtual host. Memory is not summed: each
+/// store has its own limit.
 pub(crate) async fn store_metrics(admin: &Admin) -> Vec<VhostMetric> {
     let catalog = admin.catalog();
     let query = StoreQuery::default();

@@ -5,24 +5,26 @@ use warren_machines::auth::Principal;
 use warren_model::mqtt::Qos;
 use warren_model::name::ClientId;
 
-/// The name of a virtual host's store.
+/// The name of the hidden queue with a virtual host's MQTT sessions and retained messages.
 pub const STORE: &str = "amq.mqtt.store";
 
-/// The beginning of the names of the nodes' inboxes.
+/// The prefix of the names of the inboxes: the queues through which each node's clean sessions get
+/// their messages.
 pub const INBOX: &str = "amq.mqtt.inbox";
 
 /// How many publishes with QoS 1 or 2 an MQTT 5 client may have unfinished.
 pub const RECEIVE_MAX: u16 = 1_024;
 
-/// The packet ids up to this one are for the deliveries of a persistent session's backlog, and the
-/// others are its connection's.
+/// The packet ids up to this one are for the deliveries from the store to a persistent session. The
+/// session's connection assigns the higher ones itself.
 pub const SESSION_IDS: u64 = 60_000;
 
-/// How often the outcome of a change of the metadata is polled.
+/// The interval at which the store and the inbox poll for the outcome of a metadata change.
 pub const POLL_MS: u64 = 2;
 
-/// Neither an alarm nor retained messages refuse a will up to this size, or one client could keep
-/// all others from connecting. It takes about as much room as its session does anyway.
+/// A will up to this size is accepted even during a resource alarm, and when retained messages have
+/// used up the size limit. Otherwise one client could keep all others from connecting. Such a will
+/// takes about as much room as its session does anyway.
 pub const SMALL_WILL_BYTES: u32 = 1 << 10;
 
 /// An argument that tells a binding from an earlier one with the same key, so that a late Unbind
@@ -43,7 +45,8 @@ pub fn client_id(sent: &str) -> ClientId {
     fit_into_queue_name(sent, CLIENT_ID_LEN_MAX).into()
 }
 
-/// Whether a filter that matches a routing key must not get its messages (MQTT 5, section 4.7.2).
+/// Whether a message is hidden from a filter that matches it: a topic that begins with `$` is
+/// hidden from filters that begin with a wildcard (MQTT 5, section 4.7.2).
 pub fn is_hidden(filter: &str, key: &str) -> bool {
     key.starts_with('$') && filter.starts_with(['*', '+', '#'])
 }
@@ -63,7 +66,8 @@ pub fn share_queue(share: &str, binding_key: &str) -> String {
     format!("mqtt-share-{share}-{}", digest(binding_key))
 }
 
-/// What the store keeps of a session's user. It differs for a namesake in another backend.
+/// The digest by which the store identifies a session's user. It differs for a user of the same
+/// name in another authentication backend.
 pub fn user_digest(user: &Principal) -> u64 {
     Sha256::digest(format!("{} {}", user.realm().name(), user.name))[..8]
         .iter()

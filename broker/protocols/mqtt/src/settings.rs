@@ -38,9 +38,11 @@ pub struct Settings {
     pub retained_max: u64,
     /// The largest total size of a virtual host's retained messages and wills.
     pub retained_bytes_max: u64,
-    /// The limit in bytes for each of a virtual host's accounts.
+    /// The memory limit of a virtual host's MQTT store, in bytes. It applies separately to each
+    /// kind of usage, such as sessions or retained messages.
     pub store_memory_max: u64,
-    /// The limit in bytes for each of one user's accounts of memory.
+    /// The memory limit of one user in the MQTT store, in bytes. It applies separately to each kind
+    /// of usage.
     pub user_memory_max: u64,
     /// The largest total size of a user's retained messages and wills, and of the messages that
     /// wait for its sessions.

@@ -1,4 +1,5 @@
-//! The store: the state machine with the sessions and the retained messages of a virtual host.
+//! The MQTT store: the replicated state machine with the MQTT sessions and the retained messages of
+//! a virtual host. To the rest of the broker it is a hidden queue.
 //!
 //! ```text
 //!   the exchange ── publish ─────────────────────────────────┬─▶ the backlogs of its subscribers ──▶ their owners
@@ -6,23 +7,27 @@
 //!   Connect: a will ── the owner has ended, the delay is over ┴─▶ retained, and a dead letter for all other queues
 //! ```
 //!
-//! All persistent sessions share this one group, so a message for a whole fleet is one commit, and
-//! their acknowledgements share entries. Compaction, repair and backups treat its messages as those
-//! of any queue.
+//! All persistent sessions share this one Raft group, so a message for a whole fleet of devices is
+//! one commit, and their acknowledgements share log entries. Compaction, repair and backups treat
+//! the store's messages as those of any queue.
 //!
 //! Invariants:
-//! - A client id has at most one owner, which is a session of the queue. Only the owner changes the
-//!   client's session.
+//! - A client id has at most one owner. Only the owner changes the client's MQTT session.
 //! - A client is only changed between [`Store::take_client`] and [`Store::put_client`], which keep
 //!   the accounts and the indexes.
 //! - A will leaves the store once: as a dead letter, or because it is cancelled.
-//! - A queue is pending deletion when its last holder lets go, or if it never gets one. It is never
-//!   held again, and the leader deletes it.
+//! - A queue is pending deletion when its last hold ends, or if it never gets one. It is never held
+//!   again, and the store's leader deletes it.
 //!
 //! Terms:
-//! - A *session* of the queue ([`SessionId`]) is one connection. The MQTT session of a client id,
-//!   which may outlive its connections, is a `Client`. Its *owner* is the connection that has it.
+//! - A [`SessionId`] stands for one connection. The MQTT session of a client id, which may outlive
+//!   its connections, is a `Client`. Its *owner* is the connection that is using the client id.
 //! - A *hold* records that an MQTT session uses a queue, such as that of a shared subscription.
+//! - A *backlog* has a persistent session's subscriptions and messages.
+//! - An *account* counts one kind of memory or payload bytes against a limit, for each user and for
+//!   the whole store.
+//! - A *dead letter* here is mostly no failed message: the store uses the dead-letter mechanism of
+//!   queues to pass wills and forwarded publishes on to other queues.
 //! - A *step* is a unit of work. Each log entry has a budget of steps, and leaves the rest of the
 //!   work to later entries.
 
@@ -81,7 +86,7 @@ pub(crate) const KIND: MachineKind = MachineKind {
 /// The estimated memory of a packet id that waits for PUBREL, in bytes.
 const PACKET_ID_BYTES: usize = 8;
 
-/// The sessions and the index of the retained messages.
+/// The MQTT sessions of a virtual host, and the index of its retained messages.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Store {
     clients: BTreeMap<ClientId, Client>,
@@ -90,29 +95,32 @@ pub struct Store {
     pub routes: Routes,
     /// The messages that have yet to be matched with the subscriptions, the oldest first.
     unmatched: VecDeque<Unmatched>,
-    /// The sessions whose work was cut short because a log entry ran out of steps.
+    /// The client ids whose backlogs still need work, because a log entry used up its work budget.
     due: VecDeque<ClientId>,
     /// The first client id whose session may not have applied the latest policies yet.
     unreviewed: Option<ClientId>,
-    /// The dead letters that clients have published, by their numbers.
+    /// The wills and forwarded publishes that are on their way to other queues as dead letters, by
+    /// the numbers of those dead letters.
     letters: BTreeMap<u64, Letter>,
     /// The group ids of the queues that have to be deleted.
     pending_deletions: BTreeSet<GroupId>,
     /// The connections that were told to give up their client ids, and have not ended yet.
     ousted: BTreeSet<SessionId>,
     limits: mqtt::Limits,
+    /// The progress of copying the store's messages to new log entries, which frees the old ones.
     sweep: Sweep,
+    /// The queues that connections are about to declare, and that the leader has yet to check.
     announced: Announced,
     /// The client id that each connection owns.
     #[serde(skip)]
     owners: BTreeMap<SessionId, ClientId>,
-    /// The [`Client::due_ms`] of the clients that have one.
+    /// The next deadline ([`Client::due_ms`]) of each client that has one, the earliest first.
     #[serde(skip)]
     deadlines: BTreeSet<(u64, ClientId)>,
     /// When the retained messages expire.
     #[serde(skip)]
     expiries: BTreeSet<(u64, RoutingKey)>,
-    /// How many sessions hold each queue.
+    /// For each queue, by its group id: how many MQTT sessions have a hold on it, that is, use it.
     #[serde(skip)]
     holders: BTreeMap<GroupId, u32>,
     /// The wills among `letters`, each as its client id and the number of its dead letter.
@@ -125,36 +133,43 @@ pub struct Store {
     #[serde(skip)]
     refusing: usize,
     #[serde(skip)]
+    /// The memory and payload bytes in use, without those of the messages in backlogs.
     accounts: Accounts,
     #[serde(skip)]
     policies: Policies,
 }
 
-/// The session of one client id.
+/// The MQTT session of one client id.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Client {
-    /// The connection that has the session.
+    /// The connection that is using the client id; `None` while the client is absent.
     owner: Option<SessionId>,
-    /// When the last owner has ended, in milliseconds since 1970.
+    /// When the client's last connection ended, in milliseconds since 1970.
     left_ms: u64,
-    /// How long the session outlives its owner; `u32::MAX`: for ever.
+    /// How long the session outlives its connection, in seconds; `u32::MAX`: for ever.
     expiry_s: u32,
-    /// `None` for a clean session.
+    /// The session's subscriptions and messages; `None` for a clean session.
     backlog: Option<Box<Backlog>>,
+    /// The queues that the session uses: those of shared subscriptions, and imported ones.
     holds: Vec<Hold>,
     will: Option<Box<Will>>,
     /// The packet ids of the publishes with QoS 2 that wait for PUBREL.
     unreleased: BTreeSet<u16>,
-    /// The sequence number of the owner's last `Forward` request.
+    /// The sequence number of the last publish that the client's connection has forwarded to the
+    /// store.
     last_forward: u64,
-    /// A digest of the user's backend and name, which identifies the user's accounts.
+    /// A digest of the user's authentication backend and name. The user's memory and payload bytes
+    /// are counted under it.
     user: u64,
-    /// Whether the user may neither publish nor subscribe. Another user may then take the client
-    /// id although it has an owner.
+    /// Whether the user may neither publish nor subscribe. Another user may then take the client id
+    /// although a connection is using it.
     is_powerless: bool,
-    /// Whether the session existed when its owner connected: CONNACK's Session Present flag.
+    /// Whether the session existed when its current connection began: CONNACK's Session Present
+    /// flag.
     was_present: bool,
-    /// Whether the owner was refused a publish that [is repeated](mqtt::Forward::is_repeated).
+    /// Whether the store has refused this connection a publish that the client [will
+    /// repeat](mqtt::Forward::is_repeated) after a reconnect. Its later publishes are then refused
+    /// too, so that they do not overtake that one.
     is_refused: bool,
 }
 
@@ -164,8 +179,8 @@ struct Client {
 struct MissingMessage;
 
 impl Client {
-    /// When the session ends, in milliseconds since 1970; `None` while it has an owner, and if it
-    /// never ends.
+    /// When the session expires, in milliseconds since 1970; `None` while the client is connected,
+    /// and if the session never expires.
     fn ends_ms(&self) -> Option<u64> {
         if self.owner.is_some() {
             return None;
@@ -214,19 +229,20 @@ impl Client {
             .map(|(key, subscription)| subscription.to_filter(key))
     }
 
-    /// The time that is `seconds` after the last owner has ended, in milliseconds since 1970.
+    /// The time `seconds` after the client's last connection ended, in milliseconds since 1970.
     fn ms_after_leaving(&self, seconds: u32) -> u64 {
         self.left_ms.saturating_add(1_000 * u64::from(seconds))
     }
 
-    /// What the session adds to its user's accounts, without the messages of its backlog.
+    /// The memory and the will payload that this session counts towards its user's limits, without
+    /// the messages of its backlog.
     fn usage(&self, id: &str) -> Usage {
         let mut usage = Usage::default();
         if let Some(backlog) = &self.backlog {
             usage[Account::Sessions] += backlog.memory();
         }
 
-        // A clean session that has a connection is on the account of that connection.
+        // A clean session that has a connection counts as memory of that connection instead.
         if self.owner.is_none() || self.backlog.is_some() {
             let mut bytes =
                 SESSION_BYTES + (2 * id.len() + PACKET_ID_BYTES * self.unreleased.len()) as u64;
@@ -266,7 +282,7 @@ impl Store {
         self.pending_deletions.iter().copied()
     }
 
-    /// Rebuilds the indexes and the accounts, which a snapshot leaves out.
+    /// Rebuilds the indexes and the usage counts after a snapshot was read, which leaves them out.
     fn finish_restore(&mut self, messages: &mut Messages) -> Result<(), MissingMessage> {
         self.policies = Policies::decode(&messages.base.config.settings.policies);
         self.routes.finish_restore();
@@ -295,8 +311,8 @@ impl Store {
         Ok(())
     }
 
-    /// Removes a client from the store, its accounts and its indexes, so that the caller can change
-    /// it and [put it back](Store::put_client).
+    /// Removes a client from the store, from the usage counts and from the indexes, so that the
+    /// caller can change it and [put it back](Store::put_client).
     fn take_client(&mut self, id: &ClientId) -> Option<Client> {
         let client = self.clients.remove(id)?;
         self.accounts.remove(client.user, client.usage(id));
@@ -312,7 +328,7 @@ impl Store {
         Some(client)
     }
 
-    /// Adds a client to the store, its accounts and its indexes.
+    /// Adds a client to the store, to the usage counts and to the indexes.
     fn put_client(&mut self, id: ClientId, client: Client) {
         self.accounts.add(client.user, client.usage(&id));
         if client.refuses_when_full() {
@@ -332,12 +348,13 @@ impl Store {
         );
     }
 
-    /// The client whose owner is this connection, with its id.
+    /// The client id that this connection owns, with its MQTT session.
     fn owned_by(&self, session: SessionId) -> Option<(&ClientId, &Client)> {
         self.clients.get_key_value(self.owners.get(&session)?)
     }
 
-    /// Changes a session's subscriptions. New ones get the retained messages below `next_number`.
+    /// Adds and removes subscriptions of a persistent session, in its backlog and in the store's
+    /// routes. New subscriptions get the retained messages whose numbers are below `next_number`.
     fn subscribe(
         &mut self,
         id: &ClientId,
@@ -364,7 +381,8 @@ impl Store {
         }
     }
 
-    /// Adds a hold in place of one with the same name, unless its queue is pending deletion.
+    /// Records in a session's `holds` that it uses a queue, in place of an earlier hold on a queue
+    /// of the same name. Does nothing if the queue is pending deletion.
     fn add_hold(&mut self, holds: &mut Vec<Hold>, hold: &Hold) {
         if self.pending_deletions.contains(&hold.group) {
             return;
@@ -376,8 +394,8 @@ impl Store {
         holds.push(hold.clone());
     }
 
-    /// Removes the hold on the queue with this name, or all holds if `queue` is `None`. A queue
-    /// that loses its last hold is pending deletion.
+    /// Records in a session's `holds` that it no longer uses the queue with this name, or any queue
+    /// if `queue` is `None`. A queue that no session uses any more is pending deletion.
     fn release_holds(&mut self, holds: &mut Vec<Hold>, queue: Option<&str>) {
         let is_released = |hold: &mut Hold| queue.is_none_or(|queue| hold.queue == queue);
         for Hold { group, .. } in holds.extract_if(.., is_released) {
@@ -390,7 +408,8 @@ impl Store {
         }
     }
 
-    /// Tells a connection to give up its client id, and remembers that until it has ended.
+    /// Tells a connection to give up its client id. The connection is remembered until it has
+    /// ended, so that the notice can be repeated.
     fn oust(&mut self, session: SessionId, out: &mut Vec<Effect>) {
         self.ousted.insert(session);
         out.push(answer(session, 0, Status::Ousted.into()));

@@ -1,5 +1,5 @@
-//! Lists and deletes MQTT sessions and retained messages. They are in each virtual host's store,
-//! whose leader answers.
+//! The operators' operations that list and delete MQTT sessions and retained messages. Those are in
+//! each virtual host's MQTT store, a hidden queue whose leader answers.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +50,7 @@ const PAYLOAD_BYTES_MAX: u64 = 1 << 20;
 /// How often a retained message is looked up, if it is replaced each time before it is read.
 const ATTEMPTS_MAX: usize = 5;
 
-/// The number of a session's subscriptions, and the first of them: each filter with its highest
+/// How many subscriptions a session has, and the first few of them: each filter with its highest
 /// QoS.
 type Subscriptions = (usize, Vec<(String, u8)>);
 
@@ -104,7 +104,8 @@ async fn list_connections(admin: &Admin, title: &str) -> Rows {
     Ok(map_in_turns(connections, row).await)
 }
 
-/// The group id of the request's store; `None` if the virtual host has had no MQTT client.
+/// The group id of the MQTT store of the request's virtual host; `None` if that has had no MQTT
+/// client.
 fn store_of(admin: &Admin, request: &Request) -> Result<Option<u64>, Failure> {
     let catalog = admin.catalog();
     let vhost = request.name("vhost");
@@ -121,8 +122,8 @@ enum Listing {
     Retained,
 }
 
-/// Asks the leader of the request's store for the page that the request's `from` and `count`
-/// select, of the names that begin with `prefix`.
+/// Asks the leader of the virtual host's MQTT store for one page of the sessions or retained
+/// messages whose names begin with `prefix`. The request's `from` and `count` select the page.
 async fn store_page(
     admin: &Admin,
     request: &Request,
@@ -277,8 +278,8 @@ async fn delete_mqtt_session(admin: &Admin, request: &Request) -> Rows {
     change_store(admin, request, Kind::EndSession((&id).into()), missing).await
 }
 
-/// Sends a deletion to the request's store. Fails with `missing` if there is no store, or nothing
-/// to delete.
+/// Asks the virtual host's MQTT store to delete a session or a retained message. Fails with
+/// `missing` if there is no store, or nothing to delete.
 async fn change_store(admin: &Admin, request: &Request, change: Kind, missing: Failure) -> Rows {
     let Some(group) = store_of(admin, request)? else {
         return Err(missing);
@@ -291,7 +292,8 @@ async fn change_store(admin: &Admin, request: &Request, change: Kind, missing: F
     }
 }
 
-/// Answers a query with one row, a [`StorePage`], if this node leads the store, and else with none.
+/// Answers a query for sessions or retained messages with one row, a [`StorePage`], if this node
+/// leads the MQTT store, and else with none.
 async fn page_here(admin: &Admin, request: &Request) -> Rows {
     let group = request.parse("group")?;
     let query: StoreQuery = request.parse("query")?;

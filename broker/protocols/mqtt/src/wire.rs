@@ -1,5 +1,6 @@
-//! What connections ask of the store and the inbox, which is generated from `schema/mqtt.proto`,
-//! and what the store's deliveries say beside their messages.
+//! The requests that connections send to the MQTT store and to their node's inbox queue, which are
+//! generated from `schema/mqtt.proto`. Also the details that the store's deliveries carry beside
+//! their messages.
 
 #![allow(
     clippy::all,
@@ -25,24 +26,25 @@ pub struct Subscription {
     pub id: u32,
 }
 
-/// A delivery from a persistent session's backlog.
+/// The details of a delivery from the store to the connection of a persistent session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Handout {
     /// The delivery's number in its backlog. It ascends, and gives the packet id.
     pub number: u64,
-    /// The number of the last earlier delivery that is not settled, or 0. If the connection lacks
-    /// that, a peer link has lost it.
+    /// The number of the last earlier delivery that is not settled, or 0. If the connection has not
+    /// got that delivery, it was lost between two nodes.
     pub previous: u64,
     pub qos: Qos,
     /// Set for a retained message of a new subscription: its Subscription Identifier, or 0.
     pub retained_for: Option<u32>,
-    /// Whether an earlier connection may have sent it.
+    /// Whether an earlier connection may have sent the message to the client.
     pub is_repeat: bool,
     /// The session is from a backup, and the client may hold this packet id for another message.
     pub is_id_doubtful: bool,
 }
 
-/// A delivery that belongs to the answer to a [`Lookup`].
+/// The details of a delivery that carries one retained message of the page that answers a
+/// [`Lookup`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PagePart {
     /// The log index at which the page was read, which identifies the page.
@@ -73,8 +75,8 @@ impl Subscription {
 }
 
 impl Handout {
-    /// The fields of the flags, from the lowest bit on: the QoS in two bits, two single bits, and
-    /// `retained_for` plus one, or 0.
+    /// The layout of a delivery's flags, from the lowest bit on: two bits for the QoS, one for
+    /// `is_repeat`, one for `is_id_doubtful`, and then `retained_for` plus one, or 0 for `None`.
     const QOS_MASK: u64 = 0b11;
     const REPEAT_BIT: u64 = 1 << 2;
     const DOUBTFUL_BIT: u64 = 1 << 3;
@@ -169,8 +171,8 @@ impl From<Status> for answer::Kind {
 }
 
 impl request::Kind {
-    /// Decodes a request; `None` if the bytes are none. No bytes at all are a Subscribe that
-    /// changes nothing.
+    /// Decodes a request; `None` if the bytes are not a valid one. Empty input stands for a
+    /// Subscribe that changes nothing.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         if bytes.is_empty() {
             return Some(Self::Subscribe(Subscribe::default()));
@@ -209,7 +211,7 @@ impl request::Kind {
 }
 
 impl answer::Kind {
-    /// Decodes an answer; `None` if the bytes are none.
+    /// Decodes an answer; `None` if the bytes are not a valid one.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         Answer::decode(bytes).ok()?.kind
     }

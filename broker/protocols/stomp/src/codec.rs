@@ -1,12 +1,12 @@
-//! STOMP's frames (STOMP 1.2, "STOMP Frames"). It knows no command but those whose headers are not
-//! escaped.
+//! Decodes and encodes STOMP frames (STOMP 1.2, "STOMP Frames"). The codec does not interpret
+//! commands, except to know in which frames the headers are not escaped.
 //!
 //! ```text
 //! COMMAND ⏎  name:value ⏎ ...  ⏎  body  NUL
 //! └────────── the head ─────────┘
 //! ```
 //!
-//! Each byte of the input is searched once, however the input is cut.
+//! Each byte of the input is searched only once, even if a frame arrives in many small reads.
 
 use std::fmt::{Display, Write as _};
 use std::ops::Range;
@@ -14,21 +14,21 @@ use std::ops::Range;
 use bytes::{Buf as _, Bytes, BytesMut};
 use warren_model::output::Sink;
 
-/// The most headers of a frame, as in RabbitMQ.
+/// The maximum number of headers in a frame, as in RabbitMQ.
 pub const HEADERS_MAX: usize = 100;
 /// The size limit for a frame's command and headers, in bytes. With it, the headers fit into the
 /// one frame that AMQP 0-9-1 has for a message's properties.
 pub const HEAD_LEN_MAX: usize = 64 << 10;
-/// What follows a body. The line end is for people who read the stream.
+/// The bytes that follow a frame's body. The line end is only for people who read the raw traffic.
 const FRAME_END: &[u8] = b"\0\n";
 
 /// A received frame.
 #[derive(Clone, Debug, Default)]
 pub struct Frame {
-    /// The command, and the unescaped names and values.
+    /// The command, followed by the unescaped names and values of the headers.
     text: String,
     command_len: usize,
-    /// The names and values in `text`. No two names are equal.
+    /// Where the headers' names and values are in `text`. No two names are equal.
     headers: Vec<HeaderSpan>,
     pub body: Bytes,
 }
@@ -47,7 +47,8 @@ enum Backslash {
     Literal,
 }
 
-/// Why the input is no frame. The start of the next frame cannot be found after that.
+/// Why the input is not a valid frame. The start of the next frame cannot be found after such an
+/// error.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("a frame has more than {0} bytes")]
@@ -141,8 +142,8 @@ impl Frame {
     }
 }
 
-/// Appends a header's name or value to `text` with its escapes resolved, and returns where it is
-/// there. Returns `None` if it has an unknown escape.
+/// Appends `part`, a header's name or value, to `text` with its escapes resolved. Returns its range
+/// in `text`, or `None` if it has an unknown escape.
 fn append_unescaped(
     text: &mut String,
     mut part: &str,
@@ -166,7 +167,7 @@ fn append_unescaped(
     Some(start..text.len())
 }
 
-/// Finds the frames of one stream. An incomplete frame stays in the input.
+/// Splits the input of one connection into frames. An incomplete frame stays in the input.
 #[derive(Debug, Default)]
 pub struct Decoder {
     /// How many bytes of the input were searched for the end of the head, or of the body.

@@ -1,12 +1,15 @@
-//! One connection: decodes frames, performs them in order, and answers with RECEIPT or ERROR.
+//! One STOMP connection: decodes frames, executes them in order, and answers with RECEIPT or ERROR.
 //!
 //! ```text
 //!  frame ── is checked ──▶ Task ──▶ its transaction ── COMMIT ──┐
 //!                            └──────────────────────────────────┴──▶ tasks ──▶ the session
 //! ```
 //!
-//! A task may wait for the cluster. Later frames stay in the input meanwhile, and deliveries and
-//! receipts go on.
+//! A *task* is the work that one validated frame asks for. A task may have to wait for the cluster.
+//! Later frames stay in the input meanwhile, while deliveries and receipts are still sent.
+//!
+//! The *session* is the broker's protocol-independent state for this client. It has a *work
+//! budget*, counted in steps, which limits how long one client occupies a thread that others share.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -59,23 +62,25 @@ pub struct Connection {
     version: Version,
     /// The header `session` of CONNECTED, which is part of each message's id.
     session_name: String,
-    /// The session's only channel, which has confirms.
+    /// The session's only channel, which is in confirm mode.
     channel: ChannelId,
     decoder: Decoder,
     /// How many bytes of the input are not consumed yet.
     input_len: usize,
-    /// Whether the unconsumed input waits for the login or for a task.
+    /// Whether there is unconsumed input that cannot be read until the login or a task is finished.
     is_input_waiting: bool,
-    /// The tasks that are not finished, in the order in which they must be performed.
+    /// The tasks that are not finished, in the order in which they must be executed.
     tasks: VecDeque<Task>,
     /// The estimated memory of `tasks`.
     tasks_bytes: usize,
     /// What the first task waits for.
     wait: Option<Wait>,
-    /// The queue that the last request to the session has declared.
+    /// The name of the queue in the session's last answer, if that request was a declaration. A
+    /// subscription learns a generated queue name from it.
     declared_queue: Option<QueueName>,
-    /// Until when the connection still counts as connecting after CONNECTED, so that admission
-    /// control covers the client's first frames. `None` once those are performed.
+    /// Until when the connection still counts as connecting after CONNECTED. The listener admits
+    /// only a limited number of connecting clients at a time, and so also paces their first frames.
+    /// `None` once those frames are executed, or none has come in time.
     first_frames_deadline_ms: Option<u64>,
     sends: Sends,
     subscriptions: Subscriptions,
@@ -106,28 +111,29 @@ enum Action {
     Subscribe(Box<Subscribe>),
     Unsubscribe(Box<Unsubscribe>),
     Settle(Settlement),
-    /// Waits for the confirms of the messages with this sequence number or a later one.
+    /// Waits until all published messages with this sequence number or a later one are confirmed.
     AwaitConfirms(u64),
     Disconnect,
-    /// Only the receipt is left.
+    /// There is nothing to do but to send the RECEIPT, if the frame has asked for one.
     Done,
 }
 
+/// What the first queued task waits for, before it can continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wait {
     /// The session's answer to a request.
     Answer,
-    /// The decision on a permission.
+    /// A login backend's decision whether the user has a permission.
     Decision,
     /// The confirms of published messages.
     Confirms,
 }
 
-/// Where a task stands after a step.
+/// Whether a task is finished after one of its steps, or has to wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
     Done,
-    /// The task is performed again when this wait is over.
+    /// The task's next step runs when this wait is over.
     Waiting(Wait),
 }
 
@@ -158,6 +164,8 @@ impl Protocol for Connection {
     fn finish_work(&mut self) {
         self.perform_tasks();
 
+        // Stop counting as a connecting client once the first frames are done, or none came in
+        // time.
         let now_ms = self.session.now_ms();
         let is_idle = !self.is_busy() && !self.is_input_waiting;
         if is_idle
@@ -189,8 +197,10 @@ impl Protocol for Connection {
         matches!(self.state, State::Connecting(_)) || self.first_frames_deadline_ms.is_some()
     }
 
-    /// A SEND just before the socket closes must arrive, and a client that has closed only its own
-    /// half gets its receipts. A subscriber is not waited for: it would go on taking messages.
+    /// Whether the connection must outlive a client that has closed its socket. A SEND just before
+    /// the close must still reach its queue, and a client that has closed only its sending half
+    /// still gets its receipts. A subscriber's connection is not kept for receipts, because it
+    /// would go on taking messages.
     fn holds_input(&self) -> bool {
         let owes_receipt =
             self.sends.has_unconfirmed() || matches!(self.state, State::Ended(Some(_)));
@@ -300,7 +310,7 @@ impl FrameReader for Connection {
 }
 
 impl Connection {
-    /// A connection that was just accepted.
+    /// Creates the state for a connection that was just accepted.
     pub fn new(session: Session) -> Self {
         Self {
             settings: session.limits().protocol_settings(),
@@ -330,6 +340,8 @@ impl Connection {
         has_begun.then(|| self.session.limits().handshake_timeout_ms - LOGIN_MARGIN_MS)
     }
 
+    /// Handles a decoded frame: starts the login for a CONNECT, or creates the task for any later
+    /// frame. A refused frame aborts its transaction, and is answered with an ERROR.
     fn on_frame(&mut self, mut frame: Frame) {
         let result = match (&self.state, frame.command()) {
             (State::New, "CONNECT" | "STOMP") => self.connect(Some(&mut frame)),
@@ -412,7 +424,7 @@ impl Connection {
         self.tasks.push_back(task);
     }
 
-    /// Performs the queued tasks in order, until one has to wait or the session's work budget is
+    /// Executes the queued tasks in order, until one has to wait or the session's work budget is
     /// used up.
     fn perform_tasks(&mut self) {
         while self.wait.is_none() && self.session.may_work() {
@@ -444,8 +456,8 @@ impl Connection {
         }
     }
 
-    /// Performs the task's next step. If the RECEIPT is due later than the task's end, as for a
-    /// SEND, the step takes the receipt out of the task.
+    /// Executes the task's next step. If the RECEIPT is due only after the task has ended, as for a
+    /// SEND, the step takes the receipt out of the task so that the caller does not send it.
     fn perform_task(&mut self, task: &mut Task) -> Result<Progress, Fault> {
         match &mut task.action {
             Action::Send(send) => self.publish(send, &mut task.receipt),
@@ -467,8 +479,9 @@ impl Connection {
         }
     }
 
-    /// Ends the session for a DISCONNECT. Its RECEIPT vouches for all messages of the connection,
-    /// so with a `receipt` their confirms are awaited first.
+    /// Ends the session for a DISCONNECT. The RECEIPT for a DISCONNECT promises that the broker has
+    /// accepted all messages of the connection. So if there is a `receipt`, their confirms are
+    /// awaited first.
     fn disconnect(&mut self, receipt: &mut Option<String>) -> Result<Progress, Fault> {
         if receipt.is_some() {
             if self.sends.has_unconfirmed() {
@@ -490,7 +503,7 @@ impl Connection {
                 if let Some(receipt) = receipt.take() {
                     self.send_receipt(&receipt);
                 }
-                // Unlike AMQP's clients, STOMP's may wait for the socket's end.
+                // Unlike AMQP clients, STOMP clients may wait for the broker to close the socket.
                 self.session.end(End::AfterOutput);
             }
             (_, State::Ended(_)) => {}
@@ -540,7 +553,7 @@ impl Connection {
         self.input_len = 0;
     }
 
-    /// Lets the first task go on, if `wait` is what it waits for.
+    /// Lets the first queued task continue, if `wait` is what that task waits for.
     fn end_wait(&mut self, wait: Wait) {
         if self.wait == Some(wait) {
             self.wait = None;

@@ -20,8 +20,8 @@ const PREFIXES: [&str; 6] = [
     REPLY_QUEUE,
 ];
 
-/// The ASCII characters that are percent-encoded in a key if slashes are kept. Characters that are
-/// not ASCII are always encoded.
+/// The ASCII characters that are percent-encoded in a routing key if the setting `keep_slashes` is
+/// on. Characters that are not ASCII are always encoded.
 const ENCODED_BUT_SLASH: &AsciiSet = &CONTROLS.add(b'%');
 /// The ASCII characters that are percent-encoded in the names in a MESSAGE's destination.
 const ENCODED: &AsciiSet = &ENCODED_BUT_SLASH.add(b'/');
@@ -42,9 +42,9 @@ pub(crate) enum Kind {
     Queue,
     /// `/amq/queue/NAME` or `/reply-queue/NAME`: a queue that must have been declared already.
     ExistingQueue,
-    /// `/topic/KEY`: a key of the configured topic exchange.
+    /// `/topic/KEY`: a routing key or binding key on the configured topic exchange.
     Topic,
-    /// `/exchange/NAME/KEY`: a key of any exchange.
+    /// `/exchange/NAME/KEY`: a routing key or binding key on the exchange `NAME`.
     Exchange,
 }
 

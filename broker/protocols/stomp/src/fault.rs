@@ -1,4 +1,5 @@
-//! What an ERROR frame says. The messages are RabbitMQ's, because clients match on them.
+//! The errors that are reported in ERROR frames. Their `message` headers are the same as in
+//! RabbitMQ, because clients match on them.
 
 use std::borrow::Cow;
 
@@ -32,8 +33,9 @@ pub(crate) enum Severity {
 }
 
 impl Fault {
-    /// A mistake in one frame, after which the connection stays open. The standard would close it,
-    /// but Spring sends the frames of all its users on one connection.
+    /// Creates a fault for a mistake in one frame, after which the connection stays open. The
+    /// standard would close the connection, but Spring sends the frames of all its users on a
+    /// single one.
     pub(crate) fn non_closing(message: &'static str, text: impl Into<String>) -> Self {
         Self {
             message: message.into(),
@@ -65,8 +67,8 @@ impl Fault {
     }
 }
 
-/// A refusal by the session closes the connection. The ERROR has the name of the reply code that
-/// an AMQP 0-9-1 client would get, and its reply text.
+/// A refusal by the session closes the connection. The ERROR has the name of the reply code, and
+/// the reply text, that an AMQP 0-9-1 client would get.
 impl From<Refusal> for Fault {
     fn from(refusal: Refusal) -> Self {
         let fault = amqp091::Fault::from(refusal);

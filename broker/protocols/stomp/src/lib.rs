@@ -1,9 +1,10 @@
 //! STOMP 1.0, 1.1 and 1.2, with RabbitMQ's destinations and headers.
 //!
-//! A connection is one channel of a session, and its messages are stored as AMQP 0-9-1's are. So
-//! the protocol has no state in the cluster, and no format of its own. [`Connection`] translates
-//! between bytes and the session, and uses no actor, socket or clock. `options` and `listing` serve
-//! operators.
+//! A STOMP connection uses one channel of a session, the broker's protocol-independent state for a
+//! client. Its messages are stored in the same format as those of AMQP 0-9-1. So the protocol has
+//! no state in the cluster, and no storage format of its own. [`Connection`] translates between
+//! bytes and the session, and uses no actor, socket or clock. The modules `options` and `listing`
+//! have the configuration and the command for operators.
 
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ mod options;
 mod queue;
 pub mod settings;
 
-/// All that STOMP adds to Warren.
+/// Registers STOMP with the broker: its listeners, its configuration section and its command.
 pub const DESCRIPTOR: Descriptor = Descriptor {
     ports: Some(Ports {
         section: (options::SECTION, || Box::<options::Stomp>::default()),
@@ -55,7 +56,8 @@ const NAMES: [Name; 3] = [
     },
 ];
 
-/// How a listener serves this protocol.
+/// Tells a listener the protocol's name, and how to start a STOMP connection for an accepted
+/// client.
 pub const OFFER: Offer = Offer {
     name: &NAMES[2],
     prefixes: &[],

@@ -11,8 +11,9 @@ const TRANSIENT: u8 = 1;
 /// The `delivery_mode` of a persistent message.
 const PERSISTENT: u8 = 2;
 
-/// The headers of MESSAGE that a message's own headers must not supply. `user-id` is among them
-/// because the broker has only verified the property of that name.
+/// The headers of a MESSAGE frame that are never copied from the message's own headers, so that a
+/// publisher cannot forge them. `user-id` is among them because the broker verifies only the
+/// property of that name, and not a header.
 const RESERVED: [&str; 7] = [
     "subscription",
     "destination",
@@ -23,8 +24,8 @@ const RESERVED: [&str; 7] = [
     "user-id",
 ];
 
-/// Converts the headers of a SEND to message properties. Those that stand for no property become
-/// the message's headers.
+/// Converts the headers of a SEND to AMQP message properties. Headers that correspond to no
+/// property become entries of the property `headers`.
 pub(crate) fn properties(frame: &Frame) -> Result<Properties, Fault> {
     let mut properties = Properties::default();
     let mut headers = Vec::new();
@@ -57,7 +58,8 @@ pub(crate) fn properties(frame: &Frame) -> Result<Properties, Fault> {
             "timestamp" => {
                 properties.timestamp = parse_header(name, Some(value), "a whole number")?;
             }
-            // A MESSAGE shows a transient message in this way, and clients forward its headers.
+            // A MESSAGE frame has `persistent:1` for a transient message, and clients may copy its
+            // headers into a SEND.
             "persistent" if value == "1" => properties.delivery_mode = Some(TRANSIENT),
             "persistent" => {
                 if parse_flag(name, Some(value))? == Some(true) {
@@ -77,8 +79,8 @@ pub(crate) fn properties(frame: &Frame) -> Result<Properties, Fault> {
     })
 }
 
-/// Adds a message's properties to its MESSAGE, and those of its headers that are strings, integers
-/// or booleans.
+/// Adds a message's properties to the head of its MESSAGE frame. Of the message's own headers, it
+/// adds those that are strings, integers or booleans.
 pub(crate) fn add_properties(head: &mut Head, properties: &Properties) {
     let texts = [
         ("content-type", &properties.content_type),

@@ -11,7 +11,7 @@ use crate::codec::Frame;
 use crate::destination::Kind;
 use crate::fault::{Fault, parse_flag, parse_header};
 
-/// How the name of a queue begins that is declared for a subscription to a topic or an exchange.
+/// The name prefix of the queues that are declared for subscriptions to topics or exchanges.
 pub(crate) const SUBSCRIPTION_PREFIX: &str = "stomp-subscription-";
 
 /// The headers that become string arguments of a queue.
@@ -45,7 +45,7 @@ pub(crate) struct QueueSpec {
 }
 
 impl QueueSpec {
-    /// The queue behind `/temp-queue/`.
+    /// The settings of the reply queue that is declared for a `/temp-queue/` destination.
     pub(crate) const TEMPORARY: Self = Self {
         durable: false,
         exclusive: true,
@@ -72,8 +72,9 @@ impl QueueSpec {
         let has_flags = durable.is_some() || exclusive.is_some() || auto_delete.is_some();
         let is_explicit = has_flags || !arguments.is_empty();
 
-        // In a SEND, `persistent` is meant for the message. RabbitMQ applies it to the queue too,
-        // and so makes an exclusive queue for `false`, which ends with its sender.
+        // In a SEND, `persistent` is meant for the message only. RabbitMQ applies it to the queue
+        // too, so that `false` creates an exclusive queue, which is deleted when the sender
+        // disconnects.
         let persistent = if frame.command() == "SEND" {
             None
         } else {
@@ -93,8 +94,9 @@ impl QueueSpec {
         })
     }
 
-    /// The request that declares the queue `name` with these settings. With `is_counted` the queue
-    /// itself is asked for its counts, so that one which is just being deleted is declared anew.
+    /// Builds the request that declares the queue `name` with these settings. With `is_counted`,
+    /// the session also asks the queue for its message and consumer counts. That detects a queue
+    /// which is just being deleted, so that it is declared anew.
     pub(crate) fn declare<'a>(&'a self, name: &'a str, is_counted: bool) -> Request<'a> {
         Request::DeclareQueue {
             new: NewQueue {
@@ -149,9 +151,9 @@ fn parse_integer(name: &str, text: &str) -> Result<Value, Fault> {
         .map_err(|_| Fault::invalid_header(name, "a whole number"))
 }
 
-/// The queue of a durable subscription, named as in RabbitMQ so that imported definitions work: by
-/// the MD5 of the tuple `{key, id}` in Erlang's external term format. Both must be shorter than 64
-/// KiB.
+/// Computes the name of a durable subscription's queue from its binding `key` and its `id`. The
+/// name is the same as in RabbitMQ, so that imported definitions work: it has the MD5 of the tuple
+/// `{key, id}` in Erlang's external term format. `key` and `id` must each be shorter than 64 KiB.
 pub(crate) fn durable_name(key: &str, id: &str) -> String {
     const FORMAT_VERSION: u8 = 0x83;
     const SMALL_TUPLE_EXT: u8 = 0x68;

@@ -7,7 +7,8 @@ pub struct Settings {
     pub vhost: String,
     /// The exchange behind `/topic/`.
     pub topic_exchange: String,
-    /// Whether further slashes in a destination belong to its key or its queue's name.
+    /// Whether a routing key or queue name in a destination may contain slashes that are not
+    /// escaped.
     pub keep_slashes: bool,
     /// Whether a NACK without the header `requeue` requeues.
     pub nack_requeue: bool,
@@ -15,7 +16,7 @@ pub struct Settings {
     pub cert_login: bool,
     /// Whether a client may begin without CONNECT.
     pub implicit_connect: bool,
-    /// Whether CONNECTED lacks the header `server`.
+    /// Whether the header `server` is left out of CONNECTED.
     pub hide_server_info: bool,
     /// The size limit for a frame before the login.
     pub connect_size_max: usize,
@@ -24,7 +25,7 @@ pub struct Settings {
     /// Whether frames are always sent as binary WebSocket messages. Otherwise those that are UTF-8
     /// are text.
     pub websocket_binary: bool,
-    /// Whether the login in a WebSocket's HTTP request replaces that of CONNECT.
+    /// Whether the credentials in a WebSocket's HTTP request take precedence over those in CONNECT.
     pub websocket_http_login: bool,
 }
 

@@ -1,5 +1,5 @@
-//! Converts the protocol's maps to tables, above all the settings of a new stream, which
-//! `add_super_stream` has too.
+//! Converts the stream protocol's string maps to AMQP tables: a client's properties, and the
+//! settings of a new stream. The command `add_super_stream` takes the same settings.
 
 use warren_model::types::{ShortStr, Table, Value};
 
@@ -10,7 +10,8 @@ pub(crate) enum ArgumentType {
     Text,
 }
 
-/// The queue arguments that a client can set for a new stream. It names them without the `x-`.
+/// The queue arguments that a client can set for a new stream. The client names them without the
+/// prefix `x-`.
 pub(crate) const STREAM_ARGUMENTS: [(&str, ArgumentType); 6] = [
     ("x-max-length-bytes", ArgumentType::Number),
     ("x-max-age", ArgumentType::Text),

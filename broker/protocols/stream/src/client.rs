@@ -1,4 +1,7 @@
-//! A client's half of the codec, for the load generator and the tests.
+//! The client side of the stream protocol's codec, for the load generator and the tests.
+//!
+//! An *entry* is one encoded message with its length. A *sub-entry* is a batch of entries under one
+//! publishing id.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use warren_model::message::bundle::Entry;
@@ -188,7 +191,8 @@ pub fn request(out: &mut BytesMut, key: u16) -> Writer<'_> {
     request
 }
 
-/// Appends the frames up to the login. [`Incoming::Tune`] follows.
+/// Appends the requests that log in: PeerProperties, SaslHandshake and SaslAuthenticate. After
+/// their responses, the broker sends [`Incoming::Tune`].
 pub fn log_in(out: &mut BytesMut, user: &str, password: &str) {
     request(out, key::PEER_PROPERTIES).map([("product", "Warren")]);
     request(out, key::SASL_HANDSHAKE);
@@ -199,7 +203,7 @@ pub fn log_in(out: &mut BytesMut, user: &str, password: &str) {
         .raw(response.as_bytes());
 }
 
-/// Appends the answer to Tune, without heartbeats, and Open.
+/// Appends the answer to Tune, which turns heartbeats off, and then the Open request for `vhost`.
 pub fn open(out: &mut BytesMut, frame_max: u32, vhost: &str) {
     Writer::new(out, key::TUNE, 1).u32(frame_max).u32(0);
     request(out, key::OPEN).str(vhost);
@@ -237,8 +241,8 @@ pub fn updated(out: &mut BytesMut, correlation: u32, start: At) {
     put_start(&mut frame, start);
 }
 
-/// Appends an offset specification to a frame. The protocol has none for an age, so that becomes
-/// `next`.
+/// Appends an offset specification to a frame. The protocol cannot express a start by age, so
+/// `At::AgeMs` is sent as `next`.
 pub fn put_start<'a, 'b>(frame: &'a mut Writer<'b>, start: At) -> &'a mut Writer<'b> {
     match start {
         At::First(_) => frame.u16(offset_type::FIRST),
@@ -262,7 +266,8 @@ pub fn publish<E: AsRef<[u8]>>(
         });
 }
 
-/// The entry for an AMQP 1.0 message that has nothing but this body, which is its last bytes.
+/// Builds the Publish entry for an AMQP 1.0 message that consists only of this body. The body is at
+/// the very end of the entry.
 pub fn entry(body: &[u8]) -> Vec<u8> {
     let len = body.len() as u32;
     [
@@ -274,13 +279,14 @@ pub fn entry(body: &[u8]) -> Vec<u8> {
     .concat()
 }
 
-/// The body of a message from [`entry`]; `None` for any other.
+/// Returns the body of a message that [`entry`] has built, or `None` if the message does not begin
+/// with such a data section.
 #[inline]
 pub fn body(message: &[u8]) -> Option<&[u8]> {
     message.strip_prefix(&DATA_SECTION_PREFIX)?.get(4..)
 }
 
-/// A sub-entry with these entries, without compression.
+/// Builds an uncompressed sub-entry: a batch of these entries that is published under one id.
 pub fn sub_entry(entries: &[Vec<u8>]) -> Vec<u8> {
     let data = entries.concat();
     let count = entries.len() as u16;

@@ -47,7 +47,7 @@ pub mod key {
     pub const CREATE_SUPER_STREAM: u16 = 0x1d;
     pub const DELETE_SUPER_STREAM: u16 = 0x1e;
     pub const RESOLVE_OFFSET: u16 = 0x1f;
-    /// Is added to a request's key for its response.
+    /// The bit that is set in a request's key to form the key of its response.
     pub const RESPONSE: u16 = 0x8000;
 }
 
@@ -97,7 +97,7 @@ pub enum Code {
     UserChanged = 0x15,
 }
 
-/// The most items of a list or a map, other than the entries of Publish.
+/// The maximum number of items in a list or a map. It does not apply to the entries of Publish.
 pub const ITEMS_MAX: usize = 10_000;
 
 /// Why a client's frame cannot be decoded.
@@ -165,7 +165,8 @@ pub enum Frame<'a> {
         heartbeat_s: u32,
     },
     Heartbeat,
-    /// The response to ConsumerUpdate. Without a start, that of the subscription applies.
+    /// The response to ConsumerUpdate. If `start` is `None`, the start that Subscribe has given
+    /// applies.
     ConsumerUpdateResponse {
         correlation: u32,
         start: Option<At>,
@@ -185,7 +186,8 @@ pub enum Request<'a> {
     },
     Open(&'a str),
     Close(&'a str),
-    /// The highest version of Deliver that the client takes.
+    /// The exchange of command versions. Only the highest version of Deliver that the client
+    /// supports is kept.
     CommandVersions(u16),
     Create(&'a str, Map<'a>),
     Delete(&'a str),
@@ -231,7 +233,7 @@ pub struct Subscribe<'a> {
     pub id: u8,
     pub stream: &'a str,
     pub start: At,
-    /// How many chunks the client takes at first.
+    /// The initial credit: how many chunks the broker may deliver before the client grants more.
     pub credit: u16,
     pub properties: Map<'a>,
 }
@@ -261,7 +263,8 @@ impl<'a> Frame<'a> {
         Ok(frame)
     }
 
-    /// Reads the fields that follow the version. Returns `None` if no client sends this key.
+    /// Reads a frame's fields that follow its version. Returns `None` if `key` is not one that
+    /// clients send.
     fn read(key: u16, version: u16, fields: &mut Reader<'a>) -> Result<Option<Self>, Flaw> {
         const TUNE_RESPONSE: u16 = key::TUNE | key::RESPONSE;
         const CONSUMER_UPDATE_RESPONSE: u16 = key::CONSUMER_UPDATE | key::RESPONSE;
@@ -290,7 +293,7 @@ impl<'a> Frame<'a> {
                 let correlation = fields.u32()?;
                 let _code = fields.u16()?;
                 let start = fields.optional_start()?;
-                // Some clients send an offset whatever its type is.
+                // Some clients append an offset even to an offset type that has none.
                 fields.take_all();
                 Self::ConsumerUpdateResponse { correlation, start }
             }
@@ -442,9 +445,9 @@ impl<'a> Iterator for Entries<'a> {
     }
 }
 
-/// Reads the fields of a frame in order. It holds the bytes that are not read yet. Each method
-/// fails with [`Flaw::Truncated`] if those end within its field. A string, byte array or list with
-/// a negative length is read as an empty one.
+/// Reads the fields of a frame in order, and holds the bytes that are not read yet. Each method
+/// fails with [`Flaw::Truncated`] if the bytes end within the field. A string, byte array or list
+/// with a negative length is read as an empty one.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reader<'a>(pub &'a [u8]);
 
@@ -541,7 +544,7 @@ impl<'a> Reader<'a> {
             offset_type::NEXT => At::Next(true),
             offset_type::OFFSET => At::Offset(self.u64()?),
             offset_type::TIMESTAMP => {
-                // The field is signed. A time before 1970 is as good as 1970.
+                // The field is signed. A time before 1970 is treated as 1970.
                 let time_ms = self.u64()?.cast_signed();
                 At::TimeMs(time_ms.max(0).cast_unsigned())
             }
@@ -603,6 +606,7 @@ impl<'a> Writer<'a> {
         self.u16(text.len() as u16).raw(text.as_bytes())
     }
 
+    /// Appends a list: the number of items, and then each item as `put` writes it.
     pub fn list<T>(
         &mut self,
         items: impl IntoIterator<Item = T>,

@@ -1,5 +1,5 @@
-//! The commands of `rabbitmq-streams` that are about the protocol, and one that cuts a stream's
-//! start off.
+//! The command-line definitions for the stream protocol: its commands from `rabbitmq-streams`, and
+//! `truncate_stream`, which drops a stream's oldest messages.
 
 use clap::value_parser;
 use warren_admin_api::listed::{self, names};

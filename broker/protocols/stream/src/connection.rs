@@ -1,9 +1,14 @@
-//! One connection: decodes frames and performs them in order, on the session's only channel.
+//! One connection of the stream protocol: decodes frames and executes them in order. It uses one
+//! channel of its *session*, the broker's protocol-independent state for the client.
 //!
-//! A frame stays in the input until it can be performed. It has to wait for an undecided
-//! permission, for the end of an alarm, and for the answer to an earlier
+//! A frame stays in the input until it can be executed. It may have to wait for a login backend's
+//! decision on a permission, for the end of a memory or disk alarm, or for the answer to an earlier
 //! [request](Session::request). Deliveries and confirms go on meanwhile. Queries to a stream hold
 //! up nothing, so their responses may come out of order.
+//!
+//! The session's *work budget*, counted in steps, limits how long one client occupies a shared
+//! thread. To *leave* a stream is to end all of the connection's publishers and subscriptions on
+//! it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,9 +46,11 @@ const NAME_LEN_MAX: usize = 255;
 /// By how many bytes a frame may exceed the size limit for a message, if frames have no size limit
 /// of their own.
 const FRAME_OVERHEAD_MAX: u64 = 64 << 10;
-/// The most frames before the virtual host is open. Clients need five.
+/// The maximum number of frames that a client may send before its virtual host is open. Clients
+/// need five.
 const OPENING_FRAMES_MAX: u8 = 16;
-/// How often a stalled connection checks whether there is room for a response again.
+/// How often a connection that has postponed a request checks whether it has room for the response
+/// now.
 const STALL_POLL_MS: u64 = 10;
 /// How many steps of the session's work budget a request costs, without its response.
 const REQUEST_STEPS: usize = 20;
@@ -66,9 +73,10 @@ pub struct Connection {
     input_len: usize,
     /// Whether the first frame in the input is a request that waits for room for its response.
     is_stalled: bool,
-    /// What the session has yet to answer. All frames wait for it.
+    /// The answer from the session that the connection waits for. No frame is executed until it
+    /// arrives.
     wait: Option<Wait>,
-    /// The response that is due when the session has ended.
+    /// The response to Close or to a refused login, which is sent just before the socket closes.
     last_response: Option<(RequestId, Code)>,
     publishers: Publishers,
     /// The subscriptions, by the ids that the client has chosen.
@@ -76,26 +84,28 @@ pub struct Connection {
     /// The correlation id of the latest request to the client.
     last_correlation: u32,
     queries: Queries,
-    /// Whether the log has said that one of the client's offsets was not stored. It does so once.
+    /// Whether a refused StoreOffset was logged already. Only a connection's first one is logged.
     has_logged_lost_offset: bool,
 }
 
-/// The answer of the session that a connection waits for, with the client's request for it.
+/// Which answer from the session a connection waits for. The `RequestId` identifies the client's
+/// request that is then responded to.
 enum Wait {
     /// The outcome of a login, of opening the virtual host, or of renewing a token.
     Login(RequestId),
     /// A change of the metadata, whose success is answered with this code.
     Change(RequestId, Code),
-    /// The answer from the stream of the new publisher with this id.
+    /// The stream's answer for the publisher with this id, which is being declared.
     Publisher(RequestId, u8),
-    /// The start of a consumer for the subscription with this id. There is no request if the
-    /// subscription is a member of a consumer group that has become active.
+    /// The start of a consumer for the subscription with this id. The `RequestId` is that of the
+    /// Subscribe. It is `None` if the consumer starts because the subscription has become the
+    /// active one in its consumer group.
     Consumer(Option<RequestId>, u8),
     /// The start of a probe: a consumer that finds the offset for a time.
     Probe,
 }
 
-/// Why a frame is not performed.
+/// Why a frame was not executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NotPerformed {
     /// The frame has changed nothing. It stays in the input, and is tried again later.
@@ -265,7 +275,9 @@ impl FrameReader for Connection {
         )
     }
 
-    /// Only a complete and well-formed Publish waits. Any other is refused as without an alarm.
+    /// Whether the next frame must wait for the end of a memory or disk alarm. Only a complete and
+    /// well-formed Publish waits. A malformed or oversized one is refused at once, as it would be
+    /// without an alarm.
     fn must_await_alarm(&self, input: &[u8]) -> bool {
         let Some(len) = peek_frame_len(input) else {
             return false;
@@ -279,7 +291,8 @@ impl FrameReader for Connection {
 
     fn measure(&mut self, input: &mut BytesMut) -> Measured<usize> {
         if self.session.phase() == Phase::Closing {
-            // After a bad frame, nobody knows where the next one begins.
+            // After a bad frame the start of the next one is unknown. So all input is discarded,
+            // and only checked for the response to Close.
             if peek_key(input) == Some(key::CLOSE | key::RESPONSE) {
                 self.session.end(End::AfterOutput);
             }
@@ -337,7 +350,7 @@ fn peek_key(input: &[u8]) -> Option<u16> {
 }
 
 impl Connection {
-    /// A connection that was just accepted.
+    /// Creates the state for a connection that was just accepted.
     pub fn new(session: Session) -> Self {
         Self {
             settings: session.limits().protocol_settings(),
@@ -359,8 +372,8 @@ impl Connection {
         }
     }
 
-    /// Whether a request may be performed now: the client reads its output, and not too many of its
-    /// queries are pending.
+    /// Whether a request may be executed now: the client is reading its output, and not too many of
+    /// its queries are pending.
     fn has_room_for_response(&self) -> bool {
         self.session.requests_max() > 0 && !self.queries.is_full()
     }
@@ -374,7 +387,7 @@ impl Connection {
         }
     }
 
-    /// Performs one frame of the client.
+    /// Executes one frame from the client.
     fn on_frame(&mut self, frame: Frame<'_>) -> Result<(), NotPerformed> {
         let is_open = self.session.phase() == Phase::Running;
         match frame {
@@ -400,7 +413,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Performs a frame that arrives before the virtual host is open, unless there were too many.
+    /// Handles a frame that arrives before the virtual host is open. Closes the connection if the
+    /// client has sent too many such frames.
     fn on_opening_frame(&mut self, frame: Frame<'_>) {
         if self.opening_frame_count == OPENING_FRAMES_MAX {
             let reason = format!("the connection is not open after {OPENING_FRAMES_MAX} frames");
@@ -411,7 +425,8 @@ impl Connection {
         self.on_connection_frame(frame);
     }
 
-    /// Performs a request once there is room for its response, and responds if it is refused.
+    /// Executes a request, and responds with the code if it is refused. The request is postponed
+    /// while there is no room for its response.
     fn on_request(
         &mut self,
         request_id: RequestId,
@@ -430,6 +445,7 @@ impl Connection {
             Err(NotPerformed::Postponed) => return Err(NotPerformed::Postponed),
         }
 
+        // Charge the request and the size of its response to the session's work budget.
         let response_len = self.session.output_len().saturating_sub(output_len_before);
         self.session
             .add_work(REQUEST_STEPS + response_len / BYTES_PER_STEP);
@@ -477,7 +493,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Continues whatever has waited for this answer of the session.
+    /// Passes the session's answer to the operation that has waited for it, as recorded in
+    /// `self.wait`.
     fn on_answer(&mut self, result: Result<(), Refusal>) {
         match self.wait.take() {
             Some(Wait::Change(request_id, code)) => {
@@ -502,14 +519,15 @@ impl Connection {
         self.input_len = 0;
         self.is_stalled = false;
 
-        // The wait for a login stays, because its refusal arrives after this event.
+        // `Wait::Login` stays, because the refusal of a login arrives after the session has ended.
         if !matches!(self.wait, Some(Wait::Login(_))) {
             self.wait = None;
         }
     }
 
     /// Sends the messages and offsets that were collected from the last frames to their streams.
-    /// It must precede anything else that concerns a stream, which would otherwise overtake them.
+    /// Call it before any other operation on a stream, which would otherwise overtake those
+    /// messages and offsets.
     fn flush_to_streams(&mut self) {
         self.send_bundle();
         self.send_offsets();
@@ -525,8 +543,8 @@ impl Connection {
         }
     }
 
-    /// Ends all publishers and subscriptions of a stream. If there were any, the client gets a
-    /// MetadataUpdate, upon which it starts them again.
+    /// Ends all of this connection's publishers and subscriptions on the stream with this group id.
+    /// If there were any, the client gets a MetadataUpdate, which makes it create them again.
     fn leave_stream(&mut self, group: GroupId) {
         self.flush_to_streams();
         self.send_confirms();
@@ -540,8 +558,8 @@ impl Connection {
         }
     }
 
-    /// Checks the permissions of all publishers and subscriptions again, and leaves each stream for
-    /// which one was withdrawn.
+    /// Checks the permissions of all publishers and subscriptions again. If the user has lost a
+    /// permission for a stream, all publishers and subscriptions on that stream are ended.
     fn review_permissions(&mut self) {
         let mut accesses = Vec::new();
         for stream in self.publishers.streams() {
@@ -603,8 +621,8 @@ impl Connection {
         self.session.end(End::Fault);
     }
 
-    /// Closes the socket without a Close frame, as RabbitMQ does. Clients take that frame as final,
-    /// and would not connect again.
+    /// Closes the socket without sending a Close frame, as RabbitMQ does. Clients take a Close
+    /// frame as final, and would not reconnect.
     fn hang_up(&mut self, refusal: &Refusal) {
         let peer = self.session.endpoints().peer;
         let reason = &refusal.text;

@@ -4,10 +4,14 @@
 //!   Publish ──▶ Connection ── bundles ──▶ the stream's leader, on any node ── chunks ──▶ Connection ──▶ Deliver
 //! ```
 //!
-//! Its streams are those that every protocol uses, and their machine keeps the producers'
-//! sequences, the stored offsets and the consumer groups. [`Connection`] translates between bytes
-//! and a session, and uses no actor, socket or clock. `options`, `commands`, `verbs` and `routes`
-//! serve operators.
+//! A *bundle* is a batch of one publisher's messages that are appended together. A *chunk* is the
+//! consecutive messages of one Deliver frame.
+//!
+//! The streams are the same ones that the other protocols use. Each stream's replicated state
+//! machine keeps the producers' highest publishing ids, the stored offsets and the consumer groups.
+//! [`Connection`] translates between bytes and a session, the broker's protocol-independent state
+//! for a client. It uses no actor, socket or clock. The modules `options`, `commands`, `verbs` and
+//! `routes` serve operators.
 
 use std::sync::Arc;
 
@@ -28,7 +32,8 @@ mod routes;
 pub mod settings;
 mod verbs;
 
-/// All that the stream protocol adds to Warren.
+/// Registers the stream protocol with the broker: its listeners, configuration section, commands
+/// and HTTP routes.
 pub const DESCRIPTOR: Descriptor = Descriptor {
     ports: Some(Ports {
         section: (options::SECTION, || Box::<options::Stream>::default()),
@@ -50,7 +55,8 @@ const NAME: Name = Name {
     version: "stream",
 };
 
-/// How a listener serves this protocol.
+/// Tells a listener the protocol's name, and how to start a stream connection for an accepted
+/// client.
 pub const OFFER: Offer = Offer {
     name: &NAME,
     prefixes: &[],

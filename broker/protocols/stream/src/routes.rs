@@ -1,5 +1,5 @@
-//! The routes of RabbitMQ's `rabbitmq_stream_management`. A user sees the same connections here as
-//! in `/api/connections`.
+//! The HTTP routes of RabbitMQ's plugin `rabbitmq_stream_management`. A user may see the same
+//! connections here as in `/api/connections`.
 
 use std::rc::Rc;
 
@@ -80,8 +80,9 @@ async fn list_consumers(api: Rc<Api>, call: Call) -> Handled {
     verbs::listed(&call, rows, "stream").await
 }
 
-/// Adds the queue and the connection to rows of publishers or subscriptions, each of which comes
-/// with the index of its client. If the path names a stream, only that stream's rows are kept.
+/// Adds the fields `queue` and `connection_details` to rows of publishers or subscriptions. Each
+/// row comes with the index of its connection in `clients`. If the URL's path names a stream, only
+/// that stream's rows are kept.
 fn complete_rows(call: &Call, clients: &[Client], rows: Vec<(usize, Value)>) -> Vec<Value> {
     let stream = call.name("queue");
     let mut complete = Vec::new();
@@ -151,7 +152,8 @@ async fn add_super_stream(api: Rc<Api>, call: Call) -> Handled {
         .with("partitions", fields.integer("partitions")?);
     request.set("binding_keys", fields.get("binding-keys").cloned());
     for (key, value) in fields.object("arguments")? {
-        // These become fields of the request, and must not replace the names in the path.
+        // Arguments become fields of the request. Only known ones are accepted, so that none can
+        // replace the virtual host or the name from the path.
         let known = crate::arguments::STREAM_ARGUMENTS
             .iter()
             .find(|(known, _)| known.trim_start_matches("x-") == key.trim_start_matches("x-"));

@@ -19,9 +19,10 @@ pub struct Settings {
     pub initial_frame_max: u32,
     /// The heartbeat interval that Tune offers, in seconds; 0: none.
     pub heartbeat_s: u16,
-    /// The most partitions of a new super stream.
+    /// The maximum number of partitions of a new super stream.
     pub partitions_max: usize,
-    /// The size limit for a sub-entry without its compression.
+    /// The limit for the uncompressed size of a sub-entry, which is a batch of messages under one
+    /// publishing id.
     pub sub_entry_bytes_max: usize,
     /// The address that this node advertises to clients without TLS.
     pub advertised_plain: HostAndPort,
@@ -30,7 +31,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The address that this node advertises to a client, depending on whether that uses TLS.
+    /// The address that this node advertises to a client, depending on whether the client uses TLS.
     pub(crate) fn advertised(&self, is_encrypted: bool) -> &HostAndPort {
         if is_encrypted {
             &self.advertised_tls

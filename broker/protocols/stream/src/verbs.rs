@@ -1,4 +1,8 @@
-//! Lists the protocol's clients and what streams keep by name, and changes those and super streams.
+//! The admin operations (*verbs*) behind the stream protocol's commands and HTTP routes. They list
+//! connections, publishers, subscriptions, consumer groups, stored offsets and producers'
+//! sequences. They also reset offsets, truncate streams, and add and delete super streams.
+//!
+//! A *group id* identifies a stream by its Raft group. It has nothing to do with a consumer group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,8 +28,8 @@ use crate::connection::Listing;
 use crate::connection::listed::ListedSubscription;
 use crate::options::Stream;
 
-/// The operations that the protocol adds. Nodes send `stream_query_here` to each other, and each
-/// answers it for the streams that it leads.
+/// The admin operations that the stream protocol adds. `stream_query_here` is internal: nodes send
+/// it to each other, and each node answers it for the streams that it leads.
 pub(crate) const VERBS: &[Verb] = &[
     verb!("list_stream_connections", |admin, _| list_connections(
         admin
@@ -54,7 +58,8 @@ pub(crate) const VERBS: &[Verb] = &[
 /// A connection of the stream protocol, with its publishers and subscriptions.
 pub(crate) type Client = (ConnectionInfo, Listing);
 
-/// Selects the connections that speak the stream protocol, and decodes their listings.
+/// Selects the connections that speak the stream protocol, and decodes each one's list of
+/// publishers and subscriptions.
 pub(crate) fn clients(connections: Vec<ConnectionInfo>) -> Vec<Client> {
     let mut clients = Vec::new();
     for mut connection in connections {
@@ -66,8 +71,8 @@ pub(crate) fn clients(connections: Vec<ConnectionInfo>) -> Vec<Client> {
     clients
 }
 
-/// The stream clients in the request's virtual host, including the last known ones of nodes that do
-/// not answer.
+/// The stream connections in the request's virtual host. For a node that does not answer, its last
+/// known connections are included.
 async fn clients_in(admin: &Admin, request: &Request) -> Result<Vec<Client>, Failure> {
     let vhost = known_vhost(admin, request)?;
     let mut all = admin.connections(false, Default::default()).await;
@@ -118,7 +123,7 @@ async fn list_connections(admin: &Admin) -> Rows {
     Ok(map_in_turns(clients(admin.reachable_connections(false).await), row).await)
 }
 
-/// A row for each publisher of the clients, with the index of its client.
+/// Builds a JSON row for each publisher, paired with the index of its connection in `clients`.
 pub(crate) fn publishers(clients: &[Client]) -> Vec<(usize, Value)> {
     let mut rows = Vec::new();
     for (index, (_, listing)) in clients.iter().enumerate() {
@@ -129,7 +134,8 @@ pub(crate) fn publishers(clients: &[Client]) -> Vec<(usize, Value)> {
     rows
 }
 
-/// A row for each subscription of the clients, with the index of its client.
+/// Builds a JSON row for each subscription, paired with the index of its connection in `clients`.
+/// Asks the streams for their next offsets, to compute each subscription's lag.
 pub(crate) async fn consumers(admin: &Admin, clients: &[Client]) -> Vec<(usize, Value)> {
     let catalog = admin.catalog();
     let mut subscriptions = Vec::new();
@@ -152,8 +158,8 @@ pub(crate) async fn consumers(admin: &Admin, clients: &[Client]) -> Vec<(usize, 
     rows
 }
 
-/// One subscription as a row. Its lag is null without the stream's `next_offset`, which is unknown
-/// while the stream has no leader.
+/// Builds the JSON row for one subscription. `next_offset` is the end of its stream. It is `None`
+/// while the stream has no leader, and the lag is then null.
 fn consumer_row(subscription: &ListedSubscription, next_offset: Option<u64>) -> Value {
     let lag = match next_offset {
         None => None,
@@ -180,8 +186,9 @@ fn consumer_row(subscription: &ListedSubscription, next_offset: Option<u64>) -> 
     })
 }
 
-/// Gives rows of publishers or subscriptions the columns of the command line: adds their
-/// connection's pid and node, and renames each field in `counts` to `messages_` and its name.
+/// Adapts rows of publishers or subscriptions to the columns of the command line. Adds the
+/// connection's pid and node to each row, and puts `messages_` before each field name that is in
+/// `counts`.
 fn with_columns(
     admin: &Admin,
     clients: &[Client],
@@ -221,7 +228,8 @@ async fn list_consumers(admin: &Admin, request: &Request) -> Rows {
     )
 }
 
-/// The answers of the streams with these group ids, as far as they have a leader.
+/// Sends `query` to the leaders of the streams with these group ids, and returns the answers by
+/// group id. A stream without a reachable leader is missing from the result.
 async fn query<T: DeserializeOwned + Send + 'static>(
     admin: &Admin,
     streams: BTreeSet<u64>,
@@ -364,8 +372,9 @@ async fn list_tracking(admin: &Admin, request: &Request) -> Rows {
     Ok(rows)
 }
 
-/// Reads all pages of one `kind` of names from a stream. `page_after` builds the query for the page
-/// after a name. A last row of the type `dropped` says how many names the stream has forgotten.
+/// Lists a stream's stored offsets or its producers' sequences, as rows of the type `kind`. The
+/// stream returns them in pages: `page_after` builds the query for the page after a given name. If
+/// the stream has had to forget names, a last row of the type `dropped` says how many.
 async fn tracking_rows(
     admin: &Admin,
     stream: &Queue,
@@ -402,7 +411,8 @@ fn check_version(admin: &Admin) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Sends a change through the log of the stream that the request names, and returns its answer.
+/// Proposes the command `kind` to the Raft log of the stream that `request` names, and returns the
+/// stream's answer.
 async fn call(
     admin: &Admin,
     request: &Request,
@@ -424,6 +434,8 @@ async fn call(
     StreamAnswer::decode(answer).map_err(|_| Failure::unavailable())
 }
 
+/// Executes `activate_stream_consumer`: has the stream notify a consumer group's active member
+/// again that it is active.
 async fn activate(admin: &Admin, request: &Request) -> Rows {
     let answer = call(
         admin,
@@ -470,7 +482,8 @@ async fn truncate(admin: &Admin, request: &Request) -> Rows {
     ])
 }
 
-/// The binding keys of the partitions that a request for a super stream asks for.
+/// The binding keys for the partitions of a new super stream: those that the request lists, or else
+/// the numbers from 0, as many as the request asks for (3 by default).
 pub(crate) fn partition_keys(admin: &Admin, request: &Request) -> Result<Vec<String>, Failure> {
     let max = admin.section::<Stream>().protocol.partitions_max;
     let keys: Vec<String> = match (
@@ -495,7 +508,8 @@ pub(crate) fn partition_keys(admin: &Admin, request: &Request) -> Result<Vec<Str
     Ok(keys)
 }
 
-/// The field in which a request for a super stream gives one of [`STREAM_ARGUMENTS`].
+/// Converts a key of [`STREAM_ARGUMENTS`] to its field name in an `add_super_stream` request:
+/// `x-max-age` becomes `max_age`.
 pub(crate) fn field(key: &str) -> String {
     key.trim_start_matches("x-")
         .trim_start_matches("queue-")

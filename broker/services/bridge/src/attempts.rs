@@ -1,4 +1,6 @@
 //! The life of a bridge on the node that runs it: attempts, the pauses between them, and its end.
+//! An *attempt* connects the bridge, and moves messages until something fails. A *checkpoint* is a
+//! shovel's progress, which is stored in the metadata.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,7 +21,8 @@ use crate::{federation, shovel};
 
 /// How long a removed bridge tries to delete its queue at the source.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The least time between two attempts that no setting delays.
+/// The pause before a retry to which `reconnect-delay` does not apply: storing a checkpoint again,
+/// or reconnecting after a broker has closed the connection for a shutdown.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 impl Run {
@@ -73,7 +76,8 @@ impl Run {
         }
     }
 
-    /// Makes one attempt after the other, until the bridge is stopped or has done its work.
+    /// Connects the bridge and moves messages, and reconnects after each failure, until the bridge
+    /// is stopped or has done its work.
     async fn make_attempts(&self) {
         let bridge = &self.assignment.bridge;
         let name = bridge.connection_name();
@@ -91,7 +95,8 @@ impl Run {
                 return;
             }
             if self.memory.borrow().skips_first_landmark && !has_skipped_first {
-                // The attempt has failed on a message that the shovel does not have to forward.
+                // The attempt has failed on the stream's first message, which the shovel only reads
+                // to recognize the stream. The next attempt does without it, and starts at once.
                 continue;
             }
 
@@ -110,7 +115,8 @@ impl Run {
         }
     }
 
-    /// Connects the bridge and moves messages, for as long as its owner has access to its vhost.
+    /// Connects the bridge and moves messages, for as long as the user who owns the bridge has
+    /// access to its vhost.
     async fn attempt(&self, dial: Dial<'_>, access: &mut OwnerAccess<'_>) -> Result<()> {
         access.renew().await?;
         let work = async {
@@ -143,8 +149,8 @@ impl Run {
         self.report.enter(State::Failed, &reason);
     }
 
-    /// Reports why the attempt that started at `began` has ended. Returns the pause before the
-    /// next.
+    /// Shows in the bridge's status why the connection attempt that started at `began` has ended.
+    /// Returns the pause before the next attempt.
     fn report_failure(&self, name: &str, error: &Error, began: Instant) -> Duration {
         let bridge = &self.assignment.bridge;
         let delay = Duration::from_millis(bridge.flow().reconnect_delay_ms);

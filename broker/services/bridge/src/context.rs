@@ -18,19 +18,20 @@ use crate::remote::SocketPermit;
 /// What all bridges of a node share. Only the supervisor's thread uses it.
 pub(crate) struct Context {
     pub(crate) shared: Arc<Shared>,
-    /// The socket permit of each vhost. Its strong count is the number of the vhost's connections.
+    /// A shared token for each vhost. Each connection to another broker holds a clone, so the
+    /// strong count is the number of the vhost's connections.
     sockets: RefCell<BTreeMap<String, Weak<()>>>,
     /// The limit for the connections of all bridges together.
     sockets_max: usize,
-    /// Makes the supervisor decide before its next tick.
+    /// Wakes the supervisor before its next tick, so that it decides again which bridges run here.
     pub(crate) wake: Notify,
-    /// Is notified after each of the supervisor's decisions.
+    /// Is notified each time the supervisor has decided which bridges run here.
     pub(crate) decided: Notify,
     /// Changes when bindings may have changed.
     pub(crate) routing_version: watch::Sender<u64>,
     /// Whether shovels by default wait for a missing queue instead of declaring it.
     pub(crate) is_predeclared: bool,
-    /// For connections to other brokers, unless their URIs say otherwise.
+    /// The TLS settings for connections to other brokers, unless their URIs say otherwise.
     pub(crate) tls: Settings,
 }
 
@@ -81,7 +82,7 @@ impl Context {
         Ok(permit)
     }
 
-    /// Waits until the supervisor has seen the present metadata.
+    /// Waits until the supervisor has decided which bridges run here, by the present metadata.
     pub(crate) async fn next_decision(&self) {
         self.wake.notify_one();
         self.decided.notified().await;

@@ -33,12 +33,12 @@ pub struct Bridge {
     pub vhost: VhostName,
     /// The name of the shovel's or the upstream's parameter.
     pub name: String,
-    /// The tenant whose permissions limit the bridge; `None` for an administrator's bridge.
+    /// The user whose permissions limit the bridge; `None` for an administrator's bridge.
     pub user: Option<Owner>,
-    /// Why the bridge does not run at all.
+    /// Why the bridge does not run at all; `None` if it may run.
     pub halt: Option<String>,
-    /// The name of a shovel's own queue, and the server-named queue that the shovel uses in its
-    /// place. A copy of [`Parameter::substitute`].
+    /// For a shovel from an exchange that may not declare its own queue by name: that name, and the
+    /// server-named queue that it uses instead. A copy of [`Parameter::substitute`].
     pub(crate) substitute: Option<Box<(String, String)>>,
     pub job: Job,
 }
@@ -53,11 +53,12 @@ pub enum Job {
 /// The settings that shovels and upstreams have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flow {
-    /// Only for validation: every `ack-mode` works as `on-confirm`.
+    /// Whether `ack-mode` is `no-ack`. That only matters for validation: every `ack-mode` works as
+    /// `on-confirm`.
     pub is_no_ack: bool,
     /// The prefetch limit of the bridge's consumer; 0: no limit.
     pub prefetch: u16,
-    /// The pause after a failure; 0: no further attempt.
+    /// The pause before a reconnect after a failure; 0: the bridge does not reconnect.
     pub reconnect_delay_ms: u64,
 }
 
@@ -142,7 +143,8 @@ impl Bridge {
 /// All bridges of the cluster, by vhost, shovels first.
 pub fn bridges(catalog: &Catalog) -> Vec<Bridge> {
     let mut bridges = Vec::new();
-    // Until a vhost has moved here, its bridges run on the broker that it comes from.
+    // Until a vhost's migration to this cluster is committed, its bridges run on the broker that it
+    // comes from.
     for vhost in catalog.vhosts() {
         if !catalog.stage(&vhost.name).has_moved() {
             continue;
@@ -157,7 +159,8 @@ pub fn bridges(catalog: &Catalog) -> Vec<Bridge> {
     bridges
 }
 
-/// The faults of a parameter, a line for each; `None` if its component is not one of this module's.
+/// Validates the parameter of a shovel, an upstream or an upstream set, and returns a line for each
+/// fault. `None` for a parameter of any other component.
 pub fn faults(parameter: &Parameter) -> Option<Vec<String>> {
     let mut fields = Fields::from_parameter(parameter);
     match parameter.component.as_str() {
@@ -173,7 +176,8 @@ pub fn faults(parameter: &Parameter) -> Option<Vec<String>> {
     Some(fields.finish())
 }
 
-/// What a parameter says about one end of its bridges, as far as permissions depend on it.
+/// The URIs of a bridge's source, destination or upstream, and the permission that the bridge needs
+/// there.
 pub(crate) struct EndAccess {
     pub(crate) uris: Vec<Uri>,
     /// The permission that the end needs, if that is known in advance.

@@ -1,5 +1,5 @@
-//! One end of a bridge: a session of this node, or a connection to another broker. Both take AMQP
-//! 0-9-1's methods.
+//! An *end* is a bridge's source or destination: a session of this node, or a connection to another
+//! broker. Both kinds take AMQP 0-9-1's methods.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -27,21 +27,21 @@ pub(crate) struct End {
     context: Rc<Context>,
 }
 
-/// What an end talks to: a session of this node, or another broker.
+/// What a bridge's source or destination talks to: a session of this node, or another broker.
 enum Backend {
     Local { client: Client, local: Local },
     Remote(Remote),
 }
 
-/// What is needed to open an end.
+/// What is needed to open a bridge's source or destination.
 #[derive(Clone, Copy)]
 pub(crate) struct Dial<'a> {
     pub(crate) context: &'a Rc<Context>,
     /// The bridge's vhost.
     pub(crate) vhost: &'a str,
-    /// The tenant who owns the bridge; `None` for an administrator's bridge.
+    /// The user who owns the bridge; `None` if that is an administrator.
     pub(crate) user: Option<&'a Owner>,
-    /// The name of connections to other brokers.
+    /// The name under which other brokers list the bridge's connections.
     pub(crate) name: &'a str,
 }
 
@@ -55,8 +55,8 @@ impl<'a> Dial<'a> {
         }
     }
 
-    /// Opens an end at the first of the URIs that works, trying them in random order. The end's
-    /// errors begin with its `role`, such as "source".
+    /// Opens a bridge's source or destination at the first of the URIs that works, trying them in
+    /// random order. Its error texts begin with its `role`, such as "source".
     ///
     /// # Errors
     /// If no URI works: the error of the last one.
@@ -145,7 +145,8 @@ impl<'a> Dial<'a> {
             }
         };
 
-        // A token has a name of its own.
+        // If the password was a token, the user's name comes from the token, and may differ from
+        // the URI's.
         check_user(&principal.name)?;
         Ok(principal)
     }
@@ -205,8 +206,8 @@ impl End {
         }
     }
 
-    /// Makes a call for each item, in order, with one round trip to another broker for all.
-    /// `method` builds the call from an item and the value for its `no_wait` flag.
+    /// Sends one AMQP method for each item, in order, with one round trip to another broker for
+    /// all. `method` builds the method from an item and the value for its `no_wait` flag.
     pub(crate) async fn call_all<T>(
         &mut self,
         items: &[T],
@@ -242,7 +243,8 @@ impl End {
         }
     }
 
-    /// Waits until there may be new events, room or a failure.
+    /// Waits until this source or destination may have new events, room for publishes, or a
+    /// failure.
     pub(crate) async fn changed(&self) {
         match &self.backend {
             Backend::Local { client, .. } => client.next_turn().await,
@@ -258,8 +260,8 @@ impl End {
         }
     }
 
-    /// Gives back the unacknowledged deliveries without using up their delivery limits. Returns
-    /// once the broker has all acknowledgements.
+    /// Closes this source or destination, and gives back the unacknowledged deliveries without
+    /// using up their delivery limits. Returns once the broker has all acknowledgements.
     pub(crate) async fn close(self) -> Result<()> {
         let result = match self.backend {
             Backend::Local { client, .. } => client
@@ -350,7 +352,7 @@ async fn call_session(client: &mut Client, method: &Method) -> Result<ShortStr, 
 /// Translates an AMQP method into a request for a session.
 ///
 /// # Panics
-/// If the method is none that bridges call.
+/// If the method is not one that bridges use.
 fn session_request(method: &Method) -> Request<'_> {
     match method {
         Method::QueueDeclare {

@@ -6,6 +6,10 @@
 //!  exchange ── our bindings ─▶ inner exchange ─▶ queue ── │ ── exchange link ─▶ exchange
 //!                                                queue ── │ ── queue link ────▶ queue, while its consumers wait
 //! ```
+//!
+//! An exchange link declares an *inner exchange* at the upstream. That has a copy of each binding
+//! of the local exchange, and feeds the link's queue. A *hop* is one link that a message or a
+//! binding has crossed.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -31,8 +35,8 @@ use crate::pump::{Disposition, Plan, SourceKind};
 use crate::run::{Connected, Run};
 use crate::status::Report;
 
-/// If a protocol's store has more filters on the exchange, the upstream is bound with `#` in their
-/// place.
+/// If a protocol's store, such as that of MQTT, has more subscription filters on the exchange than
+/// this, the upstream is bound with `#` in their place.
 const FILTERS_MAX: usize = 256;
 
 /// The argument that lists the brokers through which a binding has come, the latest first.
@@ -42,11 +46,12 @@ const ORIGINAL_KEY: &str = "x-original-routing-key";
 const PURPOSE: &str = "x-internal-purpose";
 /// The name of a cluster whose operator has not given it one.
 const DEFAULT_CLUSTER_NAME: &str = "warren";
-/// How often an exchange link checks that its inner exchange exists.
+/// How often an exchange link checks that the exchange which it has declared at the upstream still
+/// exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(90);
 /// How long the connection that changes bindings is kept for further changes.
 const CONTROL_IDLE: Duration = Duration::from_secs(5);
-/// The number of changes of bindings that share a round trip and its timeout.
+/// The most changes of bindings that share one round trip to the upstream, and its timeout.
 const BINDINGS_AT_ONCE: usize = 256;
 /// Encoded properties without any value.
 const NO_PROPERTIES: Bytes = Bytes::from_static(&[0, 0]);
@@ -55,7 +60,8 @@ const NO_PROPERTIES: Bytes = Bytes::from_static(&[0, 0]);
 type Binding = (ShortStr, Table);
 
 /// What an exchange link has declared at its upstream: a queue, and an inner exchange that feeds
-/// the queue and is bound to the upstream's exchange as the local exchange is bound here.
+/// the queue. The inner exchange is bound to the upstream's exchange with the keys and arguments of
+/// the local exchange's bindings.
 struct ExchangeLink<'a> {
     dial: Dial<'a>,
     link: &'a Link,
@@ -65,30 +71,31 @@ struct ExchangeLink<'a> {
     upstream_uri: Uri,
     /// The name of the link's queue at the upstream.
     queue: ShortStr,
-    /// There are two names for the inner exchange, with the letters A and B. A link that starts
-    /// binds the unused one and then deletes the other, so that stale bindings go and no message is
-    /// missed.
+    /// The letter, A or B, that the name of the link's exchange at the upstream ends with. A link
+    /// that starts binds the unused name and then deletes the other, so that stale bindings go and
+    /// no message is missed.
     letter: char,
-    /// The bindings of the inner exchange.
+    /// The bindings that the link has made at the upstream.
     bound: BTreeSet<Binding>,
 }
 
-/// Which of the two names of the inner exchange exist at the upstream.
+/// Which of the two names (A and B) of the link's own exchange exist at the upstream.
 #[derive(Clone, Copy)]
 struct InnerExchanges {
     has_a: bool,
     has_b: bool,
 }
 
-/// An exchange link whose ends are ready.
+/// An exchange link whose connections to the upstream and to this cluster are open.
 struct ConnectedLink<'a> {
     ends: Connected,
     link: ExchangeLink<'a>,
-    /// Whether the inner exchange is still that of an earlier start, and has to be replaced.
+    /// Whether the link's own exchange at the upstream is still that of an earlier start, and has
+    /// to be replaced.
     is_outdated: bool,
 }
 
-/// A change of the inner exchange's bindings.
+/// A binding that an exchange link adds or removes at its upstream.
 enum BindingChange<'a> {
     Add(&'a Binding),
     Remove(&'a Binding),
@@ -214,7 +221,7 @@ impl<'a> ExchangeLink<'a> {
         Ok(InnerExchanges { has_a, has_b })
     }
 
-    /// The name of the inner exchange with the letter A or B.
+    /// The name of the link's own exchange at the upstream, with the letter A or B.
     fn inner_name(&self, letter: char) -> ShortStr {
         ShortStr::cut(&format!("{} {letter}", self.queue))
     }
@@ -244,7 +251,8 @@ impl<'a> ExchangeLink<'a> {
         arguments
     }
 
-    /// Declares and binds the inner exchange under its unused name, and then deletes the old one.
+    /// Replaces the link's own exchange at the upstream: declares and binds it under its unused
+    /// name, and then deletes the old one.
     async fn replace_inner(&mut self, upstream: &mut End) -> Result<()> {
         let InnerExchanges { has_a, has_b } = self.find_inner(upstream).await?;
         if has_a && has_b {
@@ -266,8 +274,8 @@ impl<'a> ExchangeLink<'a> {
         Ok(())
     }
 
-    /// Declares the inner exchange with federation's own type or, if the upstream lacks that, as a
-    /// fanout.
+    /// Declares the link's own exchange at the upstream with federation's exchange type or, if the
+    /// upstream lacks that, as a fanout.
     async fn declare_inner(&self, upstream: &mut End) -> Result<()> {
         let declare_as = |kind: exchange::Kind| {
             exchange_declaration(
@@ -294,7 +302,8 @@ impl<'a> ExchangeLink<'a> {
         Ok(())
     }
 
-    /// Binds the queue to the inner exchange, and that to the upstream's exchange.
+    /// At the upstream, binds the link's queue to the link's own exchange, and that exchange to the
+    /// federated one.
     async fn bind_inner(&mut self, upstream: &mut End) -> Result<()> {
         let inner = self.inner_name(self.letter);
         upstream
@@ -313,7 +322,8 @@ impl<'a> ExchangeLink<'a> {
             .await
     }
 
-    /// The local exchange's bindings as the upstream gets them.
+    /// The bindings that the link needs at the upstream: those of the local exchange and the
+    /// subscription filters of protocols such as MQTT, each with this hop added.
     fn wanted_bindings(&self) -> BTreeSet<Binding> {
         let catalog = self.dial.context.catalog();
         let mut bindings: Vec<Binding> = catalog
@@ -340,8 +350,8 @@ impl<'a> ExchangeLink<'a> {
             .collect()
     }
 
-    /// Adds this hop to a binding's arguments. `None` if the binding has made all its hops, or
-    /// comes from the upstream.
+    /// Adds this link to the `x-bound-from` list in a binding's arguments. Returns `None` if the
+    /// binding must not be passed on: it has used up its `max-hops`, or has come from the upstream.
     fn add_hop(&self, mut arguments: Table) -> Option<Table> {
         let bound_from = arguments
             .get(BOUND_FROM)
@@ -374,7 +384,7 @@ impl<'a> ExchangeLink<'a> {
         Some(arguments)
     }
 
-    /// Changes the inner exchange's bindings to the `wanted` ones: first adds, then removes.
+    /// Changes the link's bindings at the upstream to the `wanted` ones: first adds, then removes.
     async fn rebind(&mut self, upstream: &mut End, wanted: BTreeSet<Binding>) -> Result<()> {
         let additions = wanted.difference(&self.bound).map(BindingChange::Add);
         let removals = self.bound.difference(&wanted).map(BindingChange::Remove);
@@ -390,7 +400,7 @@ impl<'a> ExchangeLink<'a> {
         Ok(())
     }
 
-    /// The AMQP method that makes a change of the inner exchange's bindings.
+    /// The AMQP method that adds or removes one of the link's bindings at the upstream.
     fn binding_method(&self, change: &BindingChange<'_>, no_wait: bool) -> Method {
         let destination = self.inner_name(self.letter);
         let source = self.link.remote.clone();
@@ -476,7 +486,8 @@ pub(crate) async fn attempt_exchange(run: &Run, dial: Dial<'_>, link: &Link) -> 
     let upstream_uri = exchange_link.upstream_uri.clone();
     let upstream_cluster = exchange_link.upstream_cluster.clone();
 
-    // The upstream's exchange may be a fanout, which lets everything through.
+    // The link's own exchange at the upstream may be a plain fanout, which does not enforce
+    // `max-hops`. So messages are filtered here too.
     let filter = HopFilter::from_arguments(&exchange_link.inner_arguments());
     let edit = |message: &mut Message| {
         let mut hop = Table::new();
@@ -512,8 +523,8 @@ pub(crate) async fn attempt_queue(run: &Run, dial: Dial<'_>, link: &Link) -> Res
     .await
 }
 
-/// Opens both ends of a queue link, declares the upstream's queue if it is missing, and subscribes
-/// to the demand of the local queue's consumers.
+/// Opens the upstream and the local side of a queue link, and declares the upstream's queue if it
+/// is missing. Also starts to watch how many messages the local queue's consumers can take.
 async fn connect_queue(dial: Dial<'_>, link: &Link) -> Result<Connected> {
     let (mut source, destination) = open_ends(dial, link).await?;
     if !source.has_capability("consumer_priorities") {
@@ -545,7 +556,8 @@ async fn connect_queue(dial: Dial<'_>, link: &Link) -> Result<Connected> {
         .directory
         .deliver_always(group, Inbound::WatchDemand(demand_tx));
 
-    // The upstream's own consumers go first, and a link is no demand for another link.
+    // With a negative priority, the upstream's own consumers go first, and this consumer does not
+    // make a link of the upstream fetch messages.
     let plan = plan(
         link,
         &link.remote,
@@ -569,7 +581,8 @@ fn edit_for_queue(link: &Link, message: &mut Message, uri: &str) -> Result<Dispo
     let routing_key = message.routing_key.clone();
     message.readdress(remote, local)?;
 
-    // An earlier link may have replaced the address. After a death, its headers may be outdated.
+    // An earlier link may have replaced the exchange and the routing key, and have saved the
+    // original ones in headers. Those may be outdated if the message was dead-lettered since.
     if message.note.is_none() && message.may_have(ORIGINAL_KEY) && !message.may_have("x-death") {
         let headers = message.headers()?;
         if let Some(original_exchange) = headers.get(ORIGINAL_EXCHANGE).and_then(Value::as_str)
@@ -600,8 +613,8 @@ fn edit_for_queue(link: &Link, message: &mut Message, uri: &str) -> Result<Dispo
     Ok(Disposition::Forward)
 }
 
-/// Puts a hop from the upstream's `queue` first in a message's `x-received-from`. It replaces the
-/// earlier hops from that queue, and counts them.
+/// Puts an entry for the upstream's `queue` first in a message's `x-received-from` header. The
+/// entry replaces earlier ones for that queue, and its `visit-count` continues theirs.
 fn record_visit(headers: &mut Table, uri: &str, queue: &ShortStr, is_repeat: bool) {
     let mut hops = headers
         .get(RECEIVED_FROM)
@@ -626,7 +639,8 @@ fn record_visit(headers: &mut Table, uri: &str, queue: &ShortStr, is_repeat: boo
     headers.insert(RECEIVED_FROM, hops);
 }
 
-/// The plan for a link's pump, which consumes from the upstream's `queue` with these `arguments`.
+/// The settings with which a link consumes from the upstream's `queue`, with these consumer
+/// `arguments`.
 fn plan(link: &Link, queue: &ShortStr, arguments: Table) -> Plan {
     let tag = link.upstream.consumer_tag.clone();
     let prefetch = link.upstream.flow.prefetch;
@@ -644,7 +658,8 @@ fn plan(link: &Link, queue: &ShortStr, arguments: Table) -> Plan {
     }
 }
 
-/// Opens a link's ends. Returns the upstream, and then the downstream, which is this cluster.
+/// Opens a link's source and destination. Returns the upstream, and then the downstream, which is
+/// this cluster.
 async fn open_ends(dial: Dial<'_>, link: &Link) -> Result<(End, End)> {
     let here = Uri::parse("amqp://", dial.vhost).map_err(Error::new)?;
     let downstream = dial.open(Role::Downstream, &[here]).await?;

@@ -1,14 +1,15 @@
-//! The core that decides which bridges this node runs. It has no clock, and waits for nothing.
+//! Decides which bridges (shovels and federation links) this node runs. It has no clock, and waits
+//! for nothing.
 //!
 //! A bridge with a queue of this cluster at one end belongs on that queue's leader, so that its
 //! messages cross the network less often. Any other belongs on one of the reachable nodes, by
 //! rendezvous hashing: when a node goes, only its own bridges move. A shovel from another broker's
 //! queue moves only when it must.
 //!
-//! A node runs a bridge only while it has the [`BridgeLease`] in the metadata. A holder hands a
-//! bridge over by stopping it and releasing the lease, so order is kept and nothing is repeated. A
-//! holder that cannot be reached is not waited for: its lease is taken, and the new epoch fences it
-//! in the metadata and in a local source queue.
+//! A node runs a bridge only while it is the *holder* of the bridge's [`BridgeLease`] in the
+//! metadata. A holder hands a bridge over by stopping it and releasing the lease, so order is kept
+//! and nothing is repeated. A holder that cannot be reached is not waited for: its lease is taken,
+//! and the new epoch fences it in the metadata and in a local source queue.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,16 +24,16 @@ use warren_proto::{GroupId, NodeId, version};
 use crate::definition::{self, Address, Bridge, Job, Kind, SHOVEL};
 use crate::pump::STOP_MS;
 
-/// How long a reachable holder has for handing a bridge over: twice what its pump, source and
-/// checkpoint may take.
+/// How long a reachable node has for handing a bridge over before its lease is taken. That is twice
+/// what stopping, closing the source and storing the checkpoint may take.
 const HANDOVER_MS: u64 = 8 * STOP_MS;
 /// A change of a lease that has had no effect is submitted again after this time.
 const RESUBMIT_MS: u64 = 2_000;
-/// The limit for changes on their way, so that a policy for many queues leaves room for other
-/// changes.
+/// The most changes of leases that may be pending, so that a federation policy for many queues
+/// leaves room for other changes of the metadata.
 const SUBMITTED_MAX: usize = 256;
 
-/// What a node knows at one time.
+/// The state of the metadata and the cluster from which a node decides which bridges it runs.
 pub struct Facts<'a> {
     pub now_ms: u64,
     pub catalog: Arc<Catalog>,
@@ -41,11 +42,12 @@ pub struct Facts<'a> {
     pub reachable: Vec<NodeId>,
     /// Tells whether this node leads a group.
     pub leads: &'a dyn Fn(GroupId) -> bool,
-    /// The node is shutting down, or has no majority.
+    /// Whether the node gives up all its bridges, because it is shutting down or cannot change the
+    /// metadata.
     pub is_retiring: bool,
 }
 
-/// What [`Leases`] asks its shell to do. A number is that of a bridge.
+/// What [`Leases`] asks its caller to do. A `u64` is the number of a bridge.
 #[derive(Debug)]
 pub enum Effect {
     Submit(Box<Change>),
@@ -53,8 +55,8 @@ pub enum Effect {
     Start(Box<Assignment>),
     /// Stop the bridge with this number.
     Stop(u64, Stop),
-    /// Delete what this former definition has declared at the source, unless the present one uses
-    /// it. [`Leases::on_ended`] must follow.
+    /// Delete what a bridge's former definition has declared at the source, unless the present
+    /// definition (the last field) uses it. [`Leases::on_ended`] must follow.
     CleanUp(u64, Box<Bridge>, Option<Box<Bridge>>),
 }
 
@@ -100,8 +102,9 @@ impl Assignment {
             .unwrap_or_default()
     }
 
-    /// The change that stores a checkpoint, unless this holder is fenced by then. `None` if the
-    /// bridge keeps none. It leaves out what the cluster's `format_version` cannot store.
+    /// The metadata change that stores a shovel's progress. It has no effect if another node has
+    /// taken the lease by then, and leaves out what the cluster's `format_version` cannot store.
+    /// `None` for a federation link, which keeps no checkpoint.
     pub fn record(&self, mut checkpoint: Checkpoint, format_version: u16) -> Option<Change> {
         if format_version < version::STREAM_LANDMARKS {
             checkpoint.landmarks = Landmarks::default();
@@ -109,8 +112,8 @@ impl Assignment {
         self.store(Some(checkpoint), None)
     }
 
-    /// The change that stores a shovel's checkpoint and substitute queue in its parameter, by a
-    /// [`LeaseStep::Record`]. `None` for a federation link.
+    /// The metadata change that stores a shovel's checkpoint, and the name of a server-named queue
+    /// that it uses in place of its own, by a [`LeaseStep::Record`]. `None` for a federation link.
     pub(crate) fn store(
         &self,
         checkpoint: Option<Checkpoint>,
@@ -134,7 +137,7 @@ pub struct Leases {
     this_node: NodeIncarnation,
     /// The catalog from which `entries` were last updated.
     catalog: Arc<Catalog>,
-    /// By the bridges' numbers.
+    /// What this node knows about each bridge, by the bridge's number.
     entries: BTreeMap<u64, Entry>,
 }
 
@@ -149,12 +152,13 @@ struct Entry {
     group: Option<GroupId>,
     lease: BridgeLease,
     task: Option<Task>,
-    /// What this node has last asked of the present lease, and when.
+    /// The change of the present lease that this node has last submitted, and when.
     submitted: Option<(LeaseStep, u64)>,
     /// Since when this node wants the present lease.
     wanted_since_ms: Option<u64>,
-    /// When another node last took the lease from this one. Two nodes that only lack their link to
-    /// each other would otherwise take it in turns without a pause.
+    /// When another node last took the lease from this one. This node then waits before it takes
+    /// the lease back. Two nodes that cannot reach each other would otherwise take it in turns
+    /// without a pause.
     deposed_ms: Option<u64>,
 }
 
@@ -301,7 +305,8 @@ impl Task {
 }
 
 impl Entry {
-    /// Takes over the lease from the catalog. A changed lease voids what this node has asked for.
+    /// Updates the bridge's lease from the catalog. A changed lease voids the change that this node
+    /// has submitted.
     fn update_lease(&mut self, lease: BridgeLease, this_node: NodeIncarnation, now_ms: u64) {
         if lease == self.lease {
             return;
@@ -315,8 +320,8 @@ impl Entry {
         self.wanted_since_ms = None;
     }
 
-    /// Takes over the definition from the catalog, and remembers a former one that needs a
-    /// clean-up.
+    /// Updates the bridge's definition from the catalog. Remembers the former definition if it has
+    /// left a queue or a binding at its source that has to be deleted.
     fn update_definition(&mut self, bridge: Option<Bridge>, this_node: NodeIncarnation) {
         if bridge == self.bridge {
             return;
@@ -327,7 +332,8 @@ impl Entry {
 
         let obsolete = self.obsolete.take();
         let replaced = std::mem::replace(&mut self.bridge, bridge);
-        // Any node may have to clean up after a removal, but only the holder after an edit.
+        // Any node may have to clean up after a removal, but only the node with the lease after an
+        // edit.
         if self.bridge.is_none() || self.lease.holder == Some(this_node) {
             let mut formers = [obsolete, replaced].into_iter().flatten();
             self.obsolete = formers.find(|former| leaves_queue(former, self.bridge.as_ref()));
@@ -341,7 +347,9 @@ impl Entry {
             .is_some_and(|(_, submitted_ms)| now_ms < submitted_ms + RESUBMIT_MS)
     }
 
-    /// Whether this node should run the bridge, by the rules in the module's documentation.
+    /// Whether this node should run the bridge. A shovel from another broker's queue stays where it
+    /// is if it can, a bridge with a local queue follows that queue's leader, and any other is
+    /// placed by rendezvous hashing.
     fn belongs_here(
         &self,
         number: u64,
@@ -371,8 +379,9 @@ impl Entry {
         chosen.is_some_and(|node| node.process == this_node)
     }
 
-    /// For a node that is not the holder: returns the step that takes the lease, if the node wants
-    /// the lease and either it is free or its holder has had the time to hand it over.
+    /// For a node without the bridge's lease: returns the step that takes the lease, if the bridge
+    /// belongs here, and either the lease is free or the node that has it has had the time to hand
+    /// it over.
     fn contend_for_lease(
         &mut self,
         this_node: NodeIncarnation,
@@ -396,7 +405,8 @@ impl Entry {
         may_take.then_some(LeaseStep::Take(this_node))
     }
 
-    /// Starts the next task of a holder that has none, or returns how it gives up its lease.
+    /// For the node with the bridge's lease, while it has no task for the bridge: starts the bridge
+    /// or the clean-up after a former definition, or else returns the step that gives up the lease.
     fn use_lease(
         &mut self,
         number: u64,
@@ -405,7 +415,8 @@ impl Entry {
         effects: &mut Vec<Effect>,
     ) -> Option<LeaseStep> {
         assert!(self.task.is_none(), "a bridge has one task at a time");
-        // A release that is on its way would end a new task.
+        // A release of the lease that is on its way would end a new task, so it is repeated
+        // instead.
         if let Some((step, _)) = &self.submitted {
             return Some(step.clone());
         }
@@ -458,16 +469,16 @@ fn weight(number: u64, node: NodeId) -> u64 {
     mix(mix(number ^ mix(node)))
 }
 
-/// Whether a bridge stays with its holder until that drains or goes. Another broker's queue may be
-/// auto-delete without the shovel's user being allowed to find that out, and would then go with the
-/// shovel's consumer.
+/// Whether a bridge stays on its node until that drains or goes. That holds for a shovel from
+/// another broker's queue. The queue may be auto-delete, which the shovel's user may not be allowed
+/// to find out, and would be deleted when the shovel's consumer ends for a move.
 fn is_sticky(bridge: &Bridge) -> bool {
     bridge.has_remote_source()
         && matches!(&bridge.job, Job::Shovel(shovel) if shovel.source.queue.is_some())
 }
 
-/// Whether `former` has a queue or a binding of its own at its source, which its successor does not
-/// use.
+/// Whether a bridge's `former` definition has a queue or a binding of its own at its source, which
+/// the new definition does not use.
 fn leaves_queue(former: &Bridge, successor: Option<&Bridge>) -> bool {
     if former.halt.is_some() {
         return false;

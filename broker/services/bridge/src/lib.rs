@@ -7,16 +7,20 @@
 //!                            on this node how to edit           then acks
 //! ```
 //!
-//! [`leases`], [`pump`] and [`port`] are cores, which the simulation runs. Their shells are
-//! `supervisor`, `run` and `end`.
+//! A *pump* moves the messages between a bridge's two *ends*, which it reaches through *ports*. A
+//! bridge's *holder* is the node that has its lease, and so runs it. A *checkpoint* is a shovel's
+//! stored progress.
+//!
+//! [`leases`], [`pump`] and [`port`] do no IO, so the simulation can run them. `supervisor`, `run`
+//! and `end` do the IO for them.
 //!
 //! Invariants:
 //! - Bridges follow from the metadata, which also have their holders and checkpoints. Nothing lives
 //!   only on one node.
 //! - A message is acknowledged only after the destination has confirmed it, whatever the `ack-mode`
 //!   is.
-//! - A fenced holder can still publish what it holds until it finds out. Its successor's copies are
-//!   marked as repeats.
+//! - A node whose lease was taken over can still publish the messages that it has, until it finds
+//!   out. The next holder's copies of them are marked as repeats.
 //! - No status, header or log line has a URI's user, password or query.
 
 mod attempts;

@@ -1,8 +1,9 @@
-//! Moving a vhost in from another broker: what is decided ([`driver`]), and what speaks AMQP to
-//! that broker.
+//! Moving a vhost in from another broker, the *source*. [`driver`] decides the steps, and the other
+//! modules speak AMQP to that broker. The *switch* locks the clients out of the source, copies the
+//! messages, and commits. Until then, clients of this cluster are *relayed* to the source.
 //!
-//! [`warren_machines::metadata::migration`] has the record and its stages. `warren_admin` performs
-//! the decisions.
+//! [`warren_machines::metadata::migration`] has the migration's stored record and its stages.
+//! `warren_admin` carries out the steps.
 
 use serde_json::json;
 use warren_client::Connection;
@@ -25,22 +26,23 @@ mod frames;
 mod probe;
 mod relay;
 
-/// The property by which the source tells a relayed client from others. Its value is the client's
-/// address.
+/// The client property by which the old broker can tell a connection that this cluster relays from
+/// others. Its value is the client's address.
 pub const RELAYED: &str = "warren_relay";
-/// How long one of the source's nodes has to accept a connection, before the next is tried.
+/// How long one node of the old broker has to accept a connection, before the next is tried.
 const CONNECT_MS: u64 = 3_000;
 
-/// A user of the source, and the password.
+/// A user of the broker that a vhost moves from, and the password.
 pub type Login<'a> = (&'a str, &'a str);
 
-/// The name of the shovel that moves what the switch has left in this queue.
+/// The name of the shovel that moves the messages which a migration has left in this queue at the
+/// old broker.
 pub fn shovel_name(queue: &str) -> String {
     format!("migrate:{}", &queue[..queue.floor_char_boundary(240)])
 }
 
-/// The parameter of the shovel that moves what the switch has left in a queue. The shovel deletes
-/// itself once the backlog has moved, unless more messages may come.
+/// The parameter of the shovel that moves the messages which a migration has left in a queue at the
+/// old broker. The shovel deletes itself once those have moved, unless more messages may come.
 pub fn shovel(
     source: &Source,
     login: Login<'_>,

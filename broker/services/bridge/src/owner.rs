@@ -1,5 +1,6 @@
-//! What a tenant, a user who is no administrator, may put into a shovel or an upstream, and for how
-//! long its bridge runs.
+//! What a *tenant*, a user who is no administrator, may put into a shovel or an upstream, and for
+//! how long its bridge runs. The tenant is then the bridge's *owner*, whose permissions limit the
+//! bridge.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -15,26 +16,28 @@ use warren_session::session::host::Shared;
 use crate::definition::{Bridge, UPSTREAM, ends};
 use crate::port::Error;
 
-/// The address under which local ends log in and are counted.
+/// The client address with which bridges log in to this cluster, and under which their sessions are
+/// counted.
 pub(crate) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// The keys of a URI's query that name files of the node.
 const FILE_OPTIONS: [&str; 3] = ["cacertfile", "certfile", "keyfile"];
 
-/// The time for all questions about one parameter: a little more than a backend has for one by
-/// default.
+/// The timeout for all permission checks of one parameter: a little more than a login backend has
+/// for one check by default.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often an owner's access is checked again. The node's cache spares the login backend most of
-/// these questions.
+/// How often the access of a bridge's user to the bridge's vhost is checked again. The node's cache
+/// spares the login backend most of these checks.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Whether the end at a local URI acts as the bridge's owner, without a login.
+/// Whether a local URI stands for the user who owns the bridge, so that no login is needed. It does
+/// if it names no user, or the owner without a password.
 pub(crate) fn acts_as(owner: &Principal, uri: &Uri) -> bool {
     !uri.has_user || (!uri.has_password && owner.name.as_str() == uri.user)
 }
 
-/// Why a tenant may not use a URI or a vhost in a parameter.
+/// Why a user who is no administrator may not use a URI or a vhost in a bridge's parameter.
 #[derive(Debug, thiserror::Error)]
 enum Refusal {
     #[error("only an administrator may set {key} in \"{uri}\"")]
@@ -52,14 +55,16 @@ enum Refusal {
     },
 }
 
-/// Checks whether a tenant may set a bridge's parameter. Returns a line for each reason against it.
+/// Checks whether a user who is no administrator may set a bridge's parameter. Returns a line for
+/// each reason against it.
 pub async fn refusals(
     logins: &Logins,
     view: &View,
     parameter: &Parameter,
     tenant: &Caller,
 ) -> Vec<String> {
-    // The questions are asked as the bridge will ask them, without the tenant's password.
+    // The permissions are checked as they will be for the running bridge, without the user's
+    // password.
     let owner = Owner::of(&tenant.principal).principal();
     let check = PermissionCheck {
         logins,
@@ -73,12 +78,14 @@ pub async fn refusals(
     }
 }
 
-/// Asks the login backends whether a tenant has the permissions that its bridge will need.
+/// Asks the login backends whether a user who is no administrator has the permissions that its
+/// bridge will need.
 struct PermissionCheck<'a> {
     logins: &'a Logins,
     view: &'a View,
     owner: Principal,
-    /// The question for a virtual host, with the tenant's address.
+    /// The check for access to a virtual host, with the address from which the user sets the
+    /// parameter.
     vhost_question: Question,
 }
 
@@ -104,7 +111,8 @@ impl PermissionCheck<'_> {
         refusals
     }
 
-    /// Checks that the owner may use a URI, and that the user of a local URI has the `permission`.
+    /// Checks that the user who sets the parameter may use a URI, and that the user of a local URI
+    /// has the `permission`.
     async fn check_uri(&self, uri: &Uri, permission: Option<&Question>) -> Result<(), Refusal> {
         for key in FILE_OPTIONS {
             if uri.option(key).is_some() {
@@ -169,8 +177,8 @@ impl PermissionCheck<'_> {
     }
 }
 
-/// Keeps checking that a bridge's owner may enter the bridge's vhost. A tenant's bridge runs only
-/// while that is so, whomever its ends log in as.
+/// Keeps checking that the user who owns a bridge may enter the bridge's vhost. Unless that is an
+/// administrator, the bridge runs only while that is so, whichever users its URIs name.
 pub(crate) struct OwnerAccess<'a> {
     shared: &'a Shared,
     vhost: &'a str,
@@ -189,7 +197,7 @@ impl<'a> OwnerAccess<'a> {
         }
     }
 
-    /// Checks the owner's access again.
+    /// Checks again that the user who owns the bridge may enter its vhost.
     ///
     /// # Errors
     /// If the owner has lost the permission, its credential has expired, or its login backend has
@@ -228,8 +236,8 @@ impl<'a> OwnerAccess<'a> {
         ))
     }
 
-    /// Renews the access periodically, and returns the first error. Without an owner, never
-    /// returns.
+    /// Checks periodically that the user who owns the bridge may enter its vhost, and returns the
+    /// first error. Never returns for an administrator's bridge.
     pub(crate) async fn wait_until_lost(&mut self) -> Error {
         while self.owner.is_some() {
             tokio::time::sleep(RENEWAL_INTERVAL).await;

@@ -1,4 +1,5 @@
-//! What a pump and its two ends say to each other.
+//! The commands, events and messages between a *pump*, which moves a bridge's messages, and its two
+//! *ends*, the source and the destination.
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
@@ -22,16 +23,16 @@ const NO_CODE: u16 = 0;
 /// Stands in place of a reply code if a delivery cannot be decoded.
 const UNREADABLE: u16 = 1;
 
-/// The buffers of one end. No method waits, and the end's broker gets commands and publishes in
-/// their order.
+/// The non-blocking interface to a bridge's source or destination. No method waits, and the broker
+/// there gets commands and publishes in their order.
 pub trait Port {
     /// The next event that has arrived. Confirms can still be taken after a failure.
     fn next_event(&mut self) -> Option<Event>;
 
-    /// Fails if the end has failed.
+    /// Returns the error with which this source or destination has failed, if it has.
     fn check(&self) -> Result<()>;
 
-    /// A failure shows in [`Port::check`].
+    /// Sends a command to the source. A failure shows in [`Port::check`].
     fn send(&mut self, command: Command);
 
     /// Whether [`Command::Consume`] with a new tag also ends the present consumer, once the new one
@@ -52,12 +53,12 @@ pub trait Port {
     fn view(&self) -> Option<&View>;
 }
 
-/// What a pump tells its source. `Consume`, `Cancel` and `Count` get an [`Event::Answered`], and
+/// What a bridge tells its source. `Consume`, `Cancel` and `Count` get an [`Event::Answered`], and
 /// only one of them may be unanswered at a time.
 #[derive(Debug)]
 pub enum Command {
     Consume(Consumer),
-    /// Ends the consumer with this tag. What it was sent still arrives.
+    /// Ends the consumer with this tag. The deliveries that are on their way still arrive.
     Cancel(ShortStr),
     /// Asks for a queue's counts. The answer also shows that the earlier acknowledgements have
     /// arrived.
@@ -76,11 +77,12 @@ pub struct Consumer {
     pub arguments: Table,
     /// The limit for unacknowledged deliveries; 0: no limit.
     pub prefetch: u16,
-    /// The bridge's lease, by which a local source fences the bridge's earlier holders.
+    /// The bridge's lease, by which a local source queue shuts out the nodes that ran the bridge
+    /// before.
     pub holder: Option<LeaseHolder>,
 }
 
-/// What an end tells its pump.
+/// What a bridge's source or destination reports to the bridge.
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
@@ -117,7 +119,7 @@ pub(crate) enum Role {
     Downstream,
 }
 
-/// Why an end has failed.
+/// Why a bridge's source or destination has failed.
 #[derive(Clone, Debug)]
 pub struct Error {
     /// The broker's reply code, or [`NO_CODE`], or [`UNREADABLE`].
@@ -248,8 +250,8 @@ pub struct Message {
     pub tag: u64,
     pub exchange: ShortStr,
     pub routing_key: ShortStr,
-    /// If set, the message goes to this queue. A local destination still shows its exchange and
-    /// routing key.
+    /// If set, the message goes straight to this queue. At a local destination, it still keeps its
+    /// exchange and routing key.
     pub queue: Option<ShortStr>,
     /// The encoded properties.
     pub properties: Bytes,
@@ -280,8 +282,8 @@ impl Message {
 
     /// A hash by which the message is recognized when it is delivered again. It covers the body,
     /// the ids, the timestamp, the type and the publisher's headers. It leaves out what brokers add
-    /// or rewrite, such as all headers that begin with `x-`. Fingerprints are stored, so this
-    /// function is a format.
+    /// or rewrite, such as all headers that begin with `x-`. Fingerprints are stored in
+    /// checkpoints, so a change of this function is a change of the stored format.
     ///
     /// # Errors
     /// If the properties cannot be decoded.
@@ -324,7 +326,8 @@ impl Message {
     }
 
     /// Addresses a message from the queue `source` to `queue`, through the default exchange. A
-    /// local queue still dead-letters it by its earlier address, unless that only named the source.
+    /// local queue still dead-letters it by its original exchange and routing keys, unless those
+    /// only named the queue `source`.
     pub(crate) fn readdress(&mut self, source: &str, queue: &ShortStr) -> Result<()> {
         let exchange = std::mem::take(&mut self.exchange);
         let routing_key = std::mem::replace(&mut self.routing_key, queue.clone());
@@ -340,8 +343,8 @@ impl Message {
         Ok(())
     }
 
-    /// Notes the address by which a local queue is to dead-letter the message. `copies` is the
-    /// value of its `CC` header, with further routing keys.
+    /// Records the exchange and the routing keys by which a local queue is to dead-letter the
+    /// message. `copies` is the value of its `CC` header, with further routing keys.
     pub(crate) fn note_address(
         &mut self,
         exchange: &str,
@@ -385,7 +388,8 @@ impl Message {
     }
 }
 
-/// Puts an entry first in the array that a header or argument has.
+/// Puts `entry` first in the array that the header or argument `name` has in `table`. Creates the
+/// array if it is missing.
 pub(crate) fn prepend(table: &mut Table, name: &'static str, entry: Table) {
     let earlier = table
         .get(name)

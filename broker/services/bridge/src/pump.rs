@@ -1,4 +1,5 @@
-//! The core that moves messages from one end to the other. It has no clock, and waits for nothing.
+//! The *pump*: the state machine that moves a bridge's messages from its source to its destination
+//! (its two *ends*). It has no clock, and waits for nothing.
 //!
 //! ```text
 //!  source ─ deliver ─▶ waiting ─ publish ─▶ unconfirmed ─ confirm ─▶ done ─▶ acknowledged at the source
@@ -6,11 +7,13 @@
 //!                                after a pause └ lane ◀ refused, or its queue is gone
 //! ```
 //!
-//! A refused message stays here, so that its source counts no further delivery.
+//! A refused message stays here, so that its source counts no further delivery. It waits in a
+//! *lane*, a retry list. A message is *done* when it needs no further publish. A *turn* is one call
+//! of `Pump::turn`. A *checkpoint* is a shovel's stored progress.
 //!
 //! AMQP 0-9-1 has no credit but the prefetch limit. So the pump of a federated queue asks for as
-//! many messages as the local consumers can take, and delays each acknowledgement until they can
-//! take one more.
+//! many messages as the local consumers can take (the *demand*), and delays each acknowledgement
+//! until they can take one more.
 
 use std::collections::BTreeMap;
 
@@ -26,36 +29,38 @@ use crate::status::Status;
 mod cursor;
 mod sender;
 
-/// The consumer's argument and the message's header with a position in a stream.
+/// The name of the consumer argument, and of the message header, that gives a position in a stream.
 pub(crate) const STREAM_OFFSET: &str = "x-stream-offset";
 /// The header in which a quorum queue counts a message's failed deliveries.
 const DELIVERY_COUNT: &str = "x-delivery-count";
-/// A bridge gives up after this many pumps in a row have failed on their first message. That is far
-/// below RabbitMQ's default delivery limit of 20.
+/// A bridge gives up after this many connection attempts in a row have failed on their first
+/// message. That is far below RabbitMQ's default delivery limit of 20.
 const STRIKES_MAX: u8 = 3;
-/// After this many messages, other bridges get a turn.
+/// After taking this many messages from its source, a bridge yields to the other bridges.
 const TURN_MESSAGES_MAX: usize = 256;
-/// How long a federated queue's pump keeps its consumer, a message or an acknowledgement while
-/// there is no demand.
+/// How long a federated queue's link keeps its upstream consumer, a message or a withheld
+/// acknowledgement while the local consumers can take nothing.
 const LINGER_MS: u64 = 500;
-/// The interval for counting the source's messages while the checkpoint lags.
+/// The interval for asking the source for its queue's length while the checkpoint lags behind the
+/// shovel's progress. The answer proves that the source has the acknowledgements.
 const CHECKPOINT_MS: u64 = 250;
-/// The interval for counting the source's messages while anything changes.
+/// The interval for asking the source for its queue's length while messages move or the length
+/// changes.
 const BACKLOG_MS: u64 = 5_000;
-/// The interval for counting the source's messages while nothing changes.
+/// The interval for asking the source for its queue's length while nothing changes.
 const IDLE_BACKLOG_MS: u64 = 60_000;
-/// A pump that stops goes on publishing what it has taken for this long, and then waits as long for
-/// the confirms.
+/// A bridge that stops goes on publishing the messages that it has taken for this long, and then
+/// waits as long for the confirms.
 pub(crate) const STOP_MS: u64 = 1_500;
 
-/// What a pump is to do.
+/// What a bridge consumes from its source, and after how many messages it ends.
 pub struct Plan {
     pub consumer: Consumer,
     pub delete_after: DeleteAfter,
     pub source: SourceKind,
 }
 
-/// What a pump consumes from.
+/// The kind of queue that a bridge consumes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SourceKind {
     /// A classic or quorum queue, in this cluster or in another broker.
@@ -64,49 +69,54 @@ pub enum SourceKind {
     RemoteStream,
 }
 
-/// What a pump leaves to the next one.
+/// The state that carries over from one connection attempt of a bridge to the next.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Memory {
-    /// Never ahead of what the source knows to be acknowledged.
+    /// The shovel's progress. It is never ahead of the acknowledgements that a source queue is
+    /// known to have got.
     pub checkpoint: Checkpoint,
     pub caution: Caution,
-    /// The first message of the source stream is too large or cannot be decoded, so it cannot serve
-    /// as a landmark.
+    /// Whether the first message of the source stream is too large or cannot be decoded, so that
+    /// the shovel cannot use it to recognize the stream.
     pub skips_first_landmark: bool,
 }
 
-/// Lowers the prefetch limit after failures: some brokers count a delivery that is given back
-/// against the delivery limit.
+/// A bridge's recent failures that a message may have caused. They lower its prefetch limit,
+/// because some brokers count each delivery that is given back against the delivery limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Caution {
-    /// A message has made an end fail, and nothing was confirmed since. So only one is prefetched.
+    /// Whether a message may have made the bridge fail, and nothing was confirmed since. Then only
+    /// one message is prefetched.
     pub(crate) suspects_message: bool,
-    /// The pumps in a row that have failed on their first message, although another broker counts
-    /// its deliveries.
+    /// How many connection attempts in a row have failed on their first message, while the source
+    /// broker counts that message's deliveries.
     strikes: u8,
 }
 
 impl Caution {
-    /// Whether further attempts would only use up a message's delivery limit.
+    /// Whether the bridge should stop reconnecting, because further attempts would only use up a
+    /// message's delivery limit.
     pub(crate) fn gives_up(self) -> bool {
         self.strikes >= STRIKES_MAX
     }
 }
 
-/// What a pump needs to know in a turn, beside the events of its ends.
+/// What each call of `Pump::turn` needs to know, beside the events of the source and the
+/// destination.
 pub struct Input<'a> {
     pub now_ms: u64,
-    /// For a federated queue: reads how many more messages its consumers can take.
+    /// For a federated queue: reads how many more messages the local queue's consumers can take.
     pub demand: Option<&'a dyn Fn() -> u64>,
     /// The checkpoint that the metadata have.
     pub recorded: Checkpoint,
     pub is_stopping: bool,
 }
 
-/// What the shell has to do after a turn of the pump.
+/// What the caller has to do after `Pump::turn`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// The next turn is due at this time, or when an end or the input changes.
+    /// Call the pump again at this time, or earlier if the source, the destination or the input
+    /// changes.
     Wake(u64),
     /// The pump has stopped, or has moved all that it should. Close the source, and then call
     /// [`Pump::on_closed`].
@@ -121,34 +131,38 @@ pub enum Disposition {
     Discard,
 }
 
-/// Moves messages from a source to a destination during one attempt of a bridge.
+/// Moves messages from a source to a destination, from one connect of a bridge until its stop or
+/// failure.
 pub struct Pump {
     plan: Plan,
     pub memory: Memory,
-    /// The messages that are still to be moved. The checkpoint follows once the source has the
-    /// acknowledgements.
+    /// How many messages the shovel has yet to move before it deletes itself. The checkpoint gets
+    /// this number once the source has the acknowledgements.
     remaining: Option<u64>,
     sender: Sender,
     consumer: Option<ActiveConsumer>,
     /// The command that the source has not answered.
     request: Option<Request>,
-    /// The messages that are done but not acknowledged yet: when each was done, by delivery tag.
+    /// The messages that are confirmed or discarded, but not yet acknowledged at the source: since
+    /// when, by delivery tag.
     unacked: BTreeMap<u64, u64>,
     /// The tag of the latest delivery; 0 before the first.
     last_tag: u64,
     /// Whether another broker has said that it counts the deliveries of the first message.
     source_counts_deliveries: bool,
-    /// `None` unless the source is a stream.
+    /// The position in the source stream; `None` unless the source is a stream.
     cursor: Option<Cursor>,
     backlog: Option<Backlog>,
-    /// Whether the last count was like the one before, and nothing was delivered since.
+    /// Whether the source queue's length was the same at the last two counts, and nothing was
+    /// delivered since.
     is_idle: bool,
-    /// The source seemed empty before the queue's length was moved. It is counted again without a
-    /// consumer.
+    /// Whether the source queue seemed empty before a shovel with `queue-length` had moved as many
+    /// messages as it expected. The queue is then counted again without a consumer.
     seems_drained: bool,
     no_demand_since_ms: Option<u64>,
     stopping_since_ms: Option<u64>,
-    /// Why a message cannot be passed on. The pump fails once those before it are confirmed.
+    /// Why a message cannot be passed on. The pump fails with this error once the publishes before
+    /// that message are answered.
     failure: Option<Error>,
     /// The number of messages that the destination has confirmed.
     forwarded: u64,
@@ -172,7 +186,7 @@ struct Backlog {
     counted_ms: u64,
 }
 
-/// A command whose answer the pump waits for.
+/// A command to the source whose answer the pump waits for.
 enum Request {
     Consume,
     Cancel,
@@ -184,7 +198,7 @@ enum Request {
     },
 }
 
-/// Whether a turn has left events in the source's buffer.
+/// Whether the pump has taken all events that the source had buffered.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Intake {
     Exhausted,
@@ -246,11 +260,11 @@ impl Pump {
         result
     }
 
-    /// Ends the last turn: acknowledges all that is done, and leaves to the next pump what this one
-    /// has learned.
+    /// Ends the pump: acknowledges all messages that are confirmed or discarded, and records its
+    /// progress and its failure for the next connection attempt.
     fn finish(&mut self, source: &mut impl Port, error: Option<&Error>) {
-        // A delivery that cannot be decoded ends a connection, which counts against all that was
-        // prefetched.
+        // A delivery that cannot be decoded ends the connection, which counts as a failed delivery
+        // of every prefetched message.
         let is_remote = source.view().is_none();
         let may_have_messages = self.backlog.is_none_or(|backlog| backlog.ready > 0);
         let may_be_undecodable = is_remote && may_have_messages && self.last_tag == 0;
@@ -279,8 +293,9 @@ impl Pump {
         self.save_progress();
     }
 
-    /// Puts all that is done into the checkpoint. A queue must have got the acknowledgements first.
-    /// A stream need not, because the checkpoint's offset says where the next pump goes on.
+    /// Updates the checkpoint with the progress so far. If the source is a queue, it must have got
+    /// the acknowledgements first. A stream need not, because the checkpoint's offset says where
+    /// the shovel resumes.
     fn save_progress(&mut self) {
         self.memory.checkpoint.remaining = self.remaining;
         if let Some(cursor) = &self.cursor {
@@ -288,7 +303,8 @@ impl Pump {
         }
     }
 
-    /// Performs the steps of a turn, and decides when the next one is due.
+    /// Moves messages as far as possible now: takes confirms and deliveries, publishes, adjusts the
+    /// consumer, and acknowledges. Then decides when to run next, or that the pump has ended.
     fn advance(
         &mut self,
         source: &mut impl Port,
@@ -324,6 +340,7 @@ impl Pump {
         self.adjust_consumer(source, input, demand, has_lingered);
         self.acknowledge(source, self.acks_to_withhold(demand));
 
+        // Messages that the local consumers have had no room for go back to the source.
         let is_quiet = self.consumer.is_none() && !self.sender.has_flights();
         if is_quiet && has_lingered {
             self.give_back(source);
@@ -345,7 +362,8 @@ impl Pump {
         Ok(Next::Wake(self.next_wake_ms(now_ms)))
     }
 
-    /// Handles the destination's events, and counts the messages that are done by them.
+    /// Handles the destination's confirms and refusals. The messages that all their queues have
+    /// confirmed count as forwarded, and can be acknowledged.
     fn take_confirms(&mut self, destination: &mut impl Port, now_ms: u64) {
         self.sender.receive(destination, now_ms);
         let done = self.sender.done.len() as u64;
@@ -365,7 +383,8 @@ impl Pump {
         }
     }
 
-    /// Notes since when there is no demand, and since when the pump is stopping.
+    /// Notes since when a federated queue's consumers can take nothing, and since when the pump is
+    /// stopping.
     fn update_timers(&mut self, input: &Input<'_>, demand: Option<u64>) {
         if demand == Some(0) {
             self.no_demand_since_ms.get_or_insert(input.now_ms);
@@ -377,7 +396,8 @@ impl Pump {
         }
     }
 
-    /// Publishes the messages that are due.
+    /// Publishes new messages and due retries to the destination, within the consumers' demand and
+    /// the shovel's remaining count.
     ///
     /// # Errors
     /// If a message cannot be passed on, and all publishes before it are answered.
@@ -406,7 +426,7 @@ impl Pump {
         }
     }
 
-    /// Returns to the source all messages that are not done.
+    /// Requeues at the source all messages that the destination has not confirmed.
     fn give_back(&mut self, source: &mut impl Port) {
         if let Some(last_tag) = self.sender.clear() {
             source.send(Command::GiveBack(last_tag));
@@ -422,7 +442,8 @@ impl Pump {
         source.send(Command::Count(self.plan.consumer.queue.clone()));
     }
 
-    /// Handles the source's events, as many as fit into one turn and into the sender.
+    /// Handles the source's deliveries and answers, until the limit for one call is reached or the
+    /// buffer for unpublished messages is full.
     fn take_source_events(
         &mut self,
         source: &mut impl Port,
@@ -461,8 +482,8 @@ impl Pump {
         Ok(Intake::MayHaveMore)
     }
 
-    /// Edits a delivery and hands it to the sender. If the cursor skips it or `edit` discards it,
-    /// it is done at once.
+    /// Edits a delivery and queues it for publishing. If it is a stream's message that has to be
+    /// skipped, or `edit` discards it, it is only acknowledged.
     fn on_delivery(
         &mut self,
         mut message: Message,
@@ -499,7 +520,9 @@ impl Pump {
         Ok(())
     }
 
-    /// Handles the source's answer to the open request. Only the answer to a count says anything.
+    /// Handles the source's answer to the pending command. Only the answer to a count of the queue
+    /// has any content: it updates the status, the checkpoint and a `queue-length` shovel's
+    /// remaining count.
     fn on_answer(&mut self, ready: u64, consumers: u64, now_ms: u64) {
         let Some(Request::Count {
             remaining,
@@ -508,7 +531,8 @@ impl Pump {
         else {
             return;
         };
-        // A queue without a leader answers with zeros in the end.
+        // When a count of a queue without a leader times out, the answer has zeros. Such a late
+        // answer is ignored.
         if ready == 0 && consumers == 0 && asked_ms + BACKLOG_MS < now_ms {
             return;
         }
@@ -527,8 +551,9 @@ impl Pump {
             return;
         }
 
-        // Messages may have expired, or an earlier holder has moved more than it has recorded.
-        // Another consumer may be that holder, and still hold some.
+        // The queue may be empty early: messages may have expired, or the node that ran the shovel
+        // before has moved more than it has recorded. Another consumer may be that node's, and
+        // still hold some messages.
         let own_consumers = u64::from(self.consumer.is_some());
         let is_drained = ready == 0 && self.sender.len() == 0 && consumers == own_consumers;
         let is_surely_drained = is_drained && self.seems_drained && self.consumer.is_none();
@@ -540,7 +565,8 @@ impl Pump {
         self.seems_drained = is_drained && self.consumer.is_some();
     }
 
-    /// Starts, replaces or cancels the consumer, unless it is as wanted or a request is open.
+    /// Starts, replaces or cancels the consumer at the source, unless it is as wanted or a command
+    /// is still unanswered.
     fn adjust_consumer(
         &mut self,
         source: &mut impl Port,
@@ -551,7 +577,8 @@ impl Pump {
         if self.request.is_some() {
             return;
         }
-        // Until the queue's length is stored, the next holder could not count what this one takes.
+        // Nothing is consumed until the queue's length is stored in the checkpoint. Otherwise the
+        // next node to run the shovel could not account for the messages that this one takes.
         let is_uncounted = self.plan.delete_after == DeleteAfter::QueueLength
             && input.recorded.remaining.is_none();
         let is_paused = input.is_stopping || is_uncounted || self.seems_drained || has_lingered;
@@ -562,7 +589,7 @@ impl Pump {
         if (must_cancel || self.needs_more_prefetch(limit))
             && let Some(old) = self.consumer.take()
         {
-            // Where the next consumer ends the old one, no cancel is needed.
+            // No cancel is needed if the source ends the old consumer when the new one starts.
             let may_replace = !must_cancel
                 && demand.is_none()
                 && self.sender.is_refused()
@@ -638,8 +665,8 @@ impl Pump {
         source.send(Command::Consume(consumer));
     }
 
-    /// How many acknowledgements to hold back, so that the source delivers no more than the
-    /// `demand`.
+    /// How many acknowledgements to hold back, so that the source delivers no more messages than
+    /// the local consumers can take (`demand`).
     fn acks_to_withhold(&self, demand: Option<u64>) -> u64 {
         match (&self.consumer, demand) {
             (Some(consumer), Some(demand)) => u64::from(consumer.prefetch).saturating_sub(demand),
@@ -647,7 +674,8 @@ impl Pump {
         }
     }
 
-    /// Acknowledges the messages that are done, except for the last `withheld` of them.
+    /// Acknowledges at the source the messages that are confirmed or discarded, except for the last
+    /// `withheld` of them.
     fn acknowledge(&mut self, source: &mut impl Port, withheld: u64) {
         let oldest_unconfirmed = self.sender.oldest_tag();
         let mut ack_through = None;
@@ -692,7 +720,8 @@ impl Pump {
 
     /// The earliest time after `now_ms` at which the pump has something to do without an event.
     fn next_wake_ms(&self, now_ms: u64) -> u64 {
-        // The status has to be renewed while messages are held, or while the cursor waits for one.
+        // The status has to be updated regularly while messages are unconfirmed, or while the
+        // stream has yet to deliver an expected offset.
         let awaited_offset = self.cursor.as_ref().and_then(Cursor::awaited_offset);
         let is_waiting = self.sender.len() > 0 || awaited_offset.is_some();
         let renewal_interval_ms = if is_waiting {
@@ -714,8 +743,9 @@ impl Pump {
             .fold(now_ms + renewal_interval_ms, u64::min)
     }
 
-    /// When a federated queue's pump has kept its consumer, an acknowledgement or a message for
-    /// [`LINGER_MS`] without demand. It then cancels the consumer and gives its messages back.
+    /// When a federated queue's link will have kept its upstream consumer, an acknowledgement or a
+    /// message for [`LINGER_MS`] while the local consumers can take nothing. It then cancels the
+    /// consumer and gives its messages back.
     fn linger_end_ms(&self) -> Option<u64> {
         let is_stuck = !self.sender.has_flights() && self.no_demand_since_ms.is_some();
         let stuck_since_ms = if is_stuck {
@@ -730,7 +760,7 @@ impl Pump {
         Some(since_ms + LINGER_MS)
     }
 
-    /// When the source's messages are to be counted next.
+    /// When the source is next asked for its queue's length.
     fn count_due_ms(&self) -> u64 {
         let interval_ms = if self.seems_drained {
             0
@@ -759,7 +789,8 @@ impl Pump {
         }
     }
 
-    /// Whether the source has accepted the consumer, or none is wanted.
+    /// Whether the pump has got going: the source has delivered a message, or has answered a count
+    /// of its queue.
     pub(crate) fn has_started(&self) -> bool {
         self.backlog.is_some() || self.last_tag > 0
     }

@@ -1,4 +1,4 @@
-//! The end of a bridge that is in another broker.
+//! A bridge's source or destination (an *end*) that is in another broker.
 //!
 //! The bridge appends frames to the connection's output and takes events from a list. A task does
 //! the IO, so that heartbeats go on while the bridge waits for the bridge's other end.
@@ -28,14 +28,15 @@ const EVENT_BYTES_MAX: usize = 4 << 20;
 const OUTPUT_BYTES_MAX: usize = 256 << 10;
 /// The size of the socket's input buffer.
 const INPUT_BYTES: usize = 64 << 10;
-/// How long the peer has to answer a call.
+/// How long the other broker has to answer a method, such as a declaration.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the task waits for the answer to `connection.close`.
+/// How long the IO task waits for the answer to `connection.close`.
 const LINGER: Duration = Duration::from_secs(2);
-/// Marks a message that may be a repeat for another broker, whose publishers have no flag for that.
+/// The header that marks a message for another broker as a possible repeat. `basic.publish` has no
+/// flag for that.
 const REPEAT_HEADER: &str = "x-shovel-redelivered";
 
-/// Held for each connection to another broker.
+/// A token that each connection to another broker holds, so that a vhost's sockets can be counted.
 pub(crate) type SocketPermit = Rc<()>;
 
 /// A bridge's handle to its connection to another broker. Dropping it closes the connection.
@@ -55,7 +56,7 @@ struct Shared {
     dropped: Notify,
 }
 
-/// What has arrived for the bridge.
+/// The events and the answer that have arrived from the other broker, until the bridge takes them.
 #[derive(Default)]
 struct Inbox {
     events: VecDeque<Event>,
@@ -64,7 +65,7 @@ struct Inbox {
     awaited: Option<(u16, u16)>,
     /// The answer to the call in progress, once it has arrived.
     reply: Option<Result<Method>>,
-    /// The bridge takes no more events.
+    /// Whether the connection is being closed, so that the bridge takes no more events.
     is_closing: bool,
     failure: Option<Error>,
     polling: Option<Polling>,
@@ -109,7 +110,8 @@ impl Remote {
         self.request(method).await
     }
 
-    /// Sends a method on the channel as it is, and waits up to [`CALL_TIMEOUT`] for its answer.
+    /// Sends a method without reopening a closed channel, and waits up to [`CALL_TIMEOUT`] for its
+    /// answer.
     async fn request(&self, method: &Method) -> Result<Method> {
         self.shared.inbox.borrow_mut().awaited = Some(methods::reply_id(method));
         self.send(method);
@@ -134,7 +136,7 @@ impl Remote {
         self.shared.wake_task.notify_one();
     }
 
-    /// From now on, [`Command::Consume`] makes this end poll the queue, of which it then is no
+    /// From now on, [`Command::Consume`] polls the queue with `basic.get` instead of starting a
     /// consumer.
     pub(crate) fn use_polling(&self) {
         self.shared.inbox.borrow_mut().polling = Some(Polling::default());
@@ -158,8 +160,8 @@ impl Remote {
         });
     }
 
-    /// Sends a pump's command as AMQP methods. An end that polls starts and cancels no consumer,
-    /// and answers those commands itself.
+    /// Sends a bridge's command as AMQP methods. While the queue is polled with `basic.get`, a
+    /// consume or a cancel is not sent, and is answered locally.
     pub(crate) fn send_command(&mut self, command: Command) {
         let mut inbox = self.shared.inbox.borrow_mut();
         if let Some(polling) = &mut inbox.polling {
@@ -266,12 +268,13 @@ impl Remote {
         }
     }
 
-    /// Waits until there may be new events, room or a failure.
+    /// Waits until the connection may have new events, room for publishes, or a failure.
     pub(crate) async fn changed(&self) {
         self.shared.wake_bridge.notified().await;
     }
 
-    /// Gives back all deliveries. Returns once the peer has handled everything that was sent.
+    /// Gives back all deliveries, and closes the channel. Returns once the peer has handled
+    /// everything that was sent.
     pub(crate) async fn close(mut self) -> Result<()> {
         if let Some(consumer_tag) = self.consumer.take() {
             self.send(&Method::BasicCancel {
@@ -355,7 +358,8 @@ impl Shared {
 }
 
 impl Inbox {
-    /// Takes what the socket has read. Fails if the socket is of no further use.
+    /// Turns the frames that the socket has read into events for the bridge, and sends the
+    /// `basic.get` requests that are due. Fails if the socket is of no further use.
     fn fill(&mut self, connection: &mut Connection) -> client::Result<()> {
         use client::Error::{Cancelled, ChannelClosed, ConnectionClosed};
         while let Some(event) = connection.next_event().transpose() {
@@ -401,8 +405,8 @@ impl Inbox {
         Ok(())
     }
 
-    /// Handles the peer's answer to a call, to a pump's command or to a get. Fails if it confirms
-    /// the close of the connection.
+    /// Handles the other broker's answer to a declaration, a consume, a cancel or a get. Fails if
+    /// the answer is `connection.close-ok`.
     fn on_reply(&mut self, reply: Method) -> client::Result<()> {
         match reply {
             Method::ConnectionCloseOk {} => return Err(client::Error::Closed),
@@ -415,7 +419,7 @@ impl Inbox {
                 mut consumer_count,
                 ..
             } => {
-                // The pump takes an end that polls for one of the queue's consumers.
+                // The pump expects the count to include its own consumer, so polling counts as one.
                 if self.polling.as_ref().is_some_and(Polling::is_active) {
                     consumer_count += 1;
                 }
@@ -469,7 +473,8 @@ impl Inbox {
     }
 }
 
-/// Converts a message from another broker, which is a delivery or a return, into a pump's event.
+/// Converts a message from another broker, which is a delivery or a return, into an event for the
+/// bridge.
 pub(crate) fn event_of(message: client::Message) -> Event {
     let client::Message {
         tag,

@@ -1,4 +1,5 @@
-//! A bridge that runs on this node, and the shell of its pump.
+//! A bridge that runs on this node, and the async loop around its *pump*, the state machine that
+//! moves messages from the source to the destination. A *turn* is one call of the pump.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -19,17 +20,19 @@ use crate::port::{Error, Message, Result};
 use crate::pump::{Disposition, Input, Memory, Next, Plan, Pump, STOP_MS};
 use crate::status::{Report, State};
 
-/// How long a bridge that ends waits for its source, and then for its checkpoint.
+/// How long a bridge that ends waits for its source to close, and then again for its last
+/// checkpoint to be stored.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(STOP_MS);
 
-/// A bridge that runs on this node, with the state that outlives its single attempts.
+/// A bridge that runs on this node, with the state that outlives its reconnects.
 pub(crate) struct Run {
     pub(crate) context: Rc<Context>,
     pub(crate) assignment: Assignment,
     pub(crate) report: Report,
     /// Becomes `Some` when the supervisor tells the bridge to stop.
     pub(crate) stop: watch::Receiver<Option<Stop>>,
-    /// What the latest pump leaves to the next one.
+    /// The progress and the failure history that carry over from one connection attempt to the
+    /// next.
     pub(crate) memory: watch::Sender<Memory>,
     /// The checkpoint that is stored in the metadata.
     pub(crate) recorded: watch::Sender<Checkpoint>,
@@ -37,12 +40,12 @@ pub(crate) struct Run {
     pub(crate) missing_queue: Notify,
 }
 
-/// A bridge whose ends are ready.
+/// A bridge whose source and destination are open, and ready to move messages.
 pub(crate) struct Connected {
     pub(crate) source: End,
     pub(crate) destination: End,
     pub(crate) plan: Plan,
-    /// For a federated queue: how many more messages its consumers can take.
+    /// For a federated queue: how many more messages the local queue's consumers can take.
     pub(crate) demand: Option<watch::Receiver<u64>>,
 }
 
@@ -84,10 +87,11 @@ impl Run {
         }
     }
 
-    /// Runs a pump until it ends, and then closes the source.
+    /// Moves messages from the source to the destination until the bridge is stopped, fails or is
+    /// done, and then closes the source.
     ///
-    /// `edit` gives each message its destination, or drops it. `background` runs meanwhile, and its
-    /// failure stops the pump in order.
+    /// `edit` gives each message its destination, or drops it. `background` runs meanwhile. If it
+    /// fails, the bridge stops in order, and its error is returned.
     pub(crate) async fn pump(
         &self,
         connected: Connected,
@@ -149,7 +153,7 @@ impl Run {
                     None => pending().await,
                 }
             };
-            // The ends' tasks and the other bridges run first.
+            // Lets the connections' IO tasks and the other bridges run first.
             tokio::task::yield_now().await;
             tokio::select! {
                 biased;
@@ -200,7 +204,8 @@ impl Run {
         status.destination_uri.clone_from(&destination.uri.shown);
     }
 
-    /// Passes on what a turn of the pump has changed: its memory, its requests and its counters.
+    /// Publishes what the last call of the pump has changed: its checkpoint, a request to declare a
+    /// missing destination queue, and the counters in the bridge's status.
     fn report_progress(&self, pump: &mut Pump, now_ms: u64) {
         // Only a new checkpoint wakes the task that stores checkpoints.
         self.memory.send_if_modified(|memory| {
@@ -222,7 +227,7 @@ impl Run {
         pump.report(&mut self.report.status(), now_ms);
     }
 
-    /// Shows in the status whether the pump is running, or why it is blocked.
+    /// Shows in the bridge's status whether it is running, or why it is blocked.
     fn report_state(&self, pump: &Pump, destination: &End, now_ms: u64) {
         if let Some(alarm) = destination.blocked_reason() {
             let reason = format!("the destination is blocked: {alarm}");

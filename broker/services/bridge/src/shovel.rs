@@ -1,4 +1,7 @@
 //! What a shovel declares, and how it changes its messages.
+//!
+//! A shovel from an exchange binds a queue of its *own* to that exchange, and consumes from it. The
+//! *pump* is the part that moves the messages. A *checkpoint* is the shovel's stored progress.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -22,11 +25,11 @@ use crate::port::{Consumer, Error, Message, Port as _, Result, Role, prepend};
 use crate::pump::{Disposition, Plan, STREAM_OFFSET, SourceKind};
 use crate::run::{Connected, Run};
 
-/// A shovel's own queue goes by itself after a day without use, in case its source is down when the
-/// shovel is removed.
+/// The `x-expires` of the queue that a shovel binds to its source exchange. The queue has to go by
+/// itself if the source is down when the shovel is removed.
 const QUEUE_EXPIRES_MS: i64 = 24 * 3_600_000;
-/// Another broker does not tell when a binding goes with its exchange, so a shovel renews its own
-/// this often.
+/// How often a shovel binds its queue to another broker's exchange again. That broker does not tell
+/// when the binding is deleted with its exchange.
 const REBIND_PERIOD: Duration = Duration::from_secs(5);
 
 /// Connects a shovel, and moves its messages until it is stopped, fails or has moved them all.
@@ -54,7 +57,7 @@ pub(crate) async fn attempt(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Resul
     result
 }
 
-/// Declares the destination queue again whenever the pump finds it missing.
+/// Declares the destination queue again whenever a returned message shows that it is missing.
 async fn keep_destination_declared(
     run: &Run,
     dial: Dial<'_>,
@@ -62,7 +65,8 @@ async fn keep_destination_declared(
 ) -> Result<Infallible> {
     loop {
         run.missing_queue.notified().await;
-        // The pump's own channel would be closed by a passive declaration that finds nothing.
+        // This opens a new connection or session: a passive declaration that finds nothing would
+        // close the channel that publishes.
         open_destination(dial, &shovel.destination).await?;
     }
 }
@@ -97,15 +101,15 @@ async fn keep_local_binding(
     }
 }
 
-/// Deletes a former definition's queue, or only its binding if the `successor` goes on with the
-/// queue.
+/// Deletes the queue that a shovel's former definition has bound to its source exchange. If the new
+/// definition (`successor`) goes on with the queue, only replaces the binding.
 pub(crate) async fn clean_up<'a>(
     mut dial: Dial<'a>,
     bridge: &Bridge,
     shovel: &Shovel,
     successor: Option<&'a Bridge>,
 ) -> Result<()> {
-    // A successor that keeps the queue has the current URIs and the current owner.
+    // If the new definition keeps the queue, its URIs and its user are the current ones.
     let mut uris = &shovel.source.uris;
     let mut next_subscription = None;
     if let Some(successor) = successor
@@ -125,8 +129,8 @@ pub(crate) async fn clean_up<'a>(
         return Ok(());
     };
 
-    // What both bindings match must not fall between them. The successor binds again, and reports a
-    // failure.
+    // The new binding is made first, so that no message is missed that both bindings match. A
+    // failure is ignored here: the restarted shovel binds again, and reports it.
     let _ = source
         .call(queue_binding(&queue, &new.exchange, new.routing_key))
         .await;
@@ -142,7 +146,8 @@ pub(crate) async fn clean_up<'a>(
     }
 }
 
-/// Opens a shovel's ends, declares what it needs there, and plans its consumer.
+/// Opens a shovel's source and destination, declares what it needs there, and prepares the settings
+/// of its consumer.
 async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected> {
     // The source comes first, so that the shovel's own queue does not expire while the destination
     // is down.
@@ -261,7 +266,8 @@ async fn position_in_stream(
     stream: &ShortStr,
     arguments: &mut Table,
 ) -> Result<()> {
-    // A shovel that is about to move has not started to read.
+    // A shovel that is about to move to another node must not fix its start position, so the
+    // supervisor decides first.
     dial.context.next_decision().await;
     let group = source
         .view()
@@ -368,9 +374,10 @@ fn rewind_if_gone(run: &Run, shovel: &Shovel, error: &Error) {
         return;
     }
 
-    // A consumer can be cancelled for other reasons. The shovel then goes back to the time of its
-    // start, which covers a new stream and leaves out the history of the old one. An offset at
-    // which it has started would not cover a new one.
+    // After NOT_FOUND the stream is certainly deleted, but a consumer can be cancelled for other
+    // reasons. The shovel then goes back to the time of its first start, which covers a new stream
+    // and leaves out the history of the old one. A shovel that has started at a numeric offset goes
+    // to offset 0, because its start offset would not cover a new stream.
     let is_certain = error.is(ReplyCode::NotFound);
     let starts_at_offset = shovel
         .consumer_arguments
@@ -409,8 +416,9 @@ async fn next_offset(dial: Dial<'_>, group: GroupId) -> Result<Option<u64>> {
     Ok(Some(answer.next))
 }
 
-/// Makes a stream's consumer start where the shovel's first one did. The pump prefers the
-/// checkpoint's offset, if any.
+/// Sets the consumer's `arguments` so that it starts where the shovel's first consumer of the
+/// stream did, or records that start in the checkpoint if this is the first one. If the checkpoint
+/// has an offset, that overrides the arguments later.
 fn resume(
     shovel: &Shovel,
     group: Option<GroupId>,
@@ -444,7 +452,8 @@ fn resume(
         .get(STREAM_OFFSET)
         .map_or(Some("next"), Value::as_str)
     {
-        // Without an offset, the first consumer has found no last message.
+        // With "last", the arguments only count if the checkpoint has no offset. The first consumer
+        // has then found no last message.
         Some("next" | "last") => Some(0),
         other => other.and_then(age_ms),
     };
@@ -456,7 +465,8 @@ fn resume(
     }
 }
 
-/// The server-named queue that a shovel uses in place of its own queue `name`.
+/// The server-named queue that a shovel from an exchange uses because it may not declare the queue
+/// `name`, if there is one.
 fn substitute_queue(bridge: &Bridge, name: &str) -> Option<ShortStr> {
     bridge
         .substitute
@@ -465,10 +475,11 @@ fn substitute_queue(bridge: &Bridge, name: &str) -> Option<ShortStr> {
         .map(|(_, queue)| ShortStr::cut(queue))
 }
 
-/// The name of the queue in which a shovel collects an exchange's messages. It is the same for
-/// every holder.
+/// The name of the queue in which a shovel collects an exchange's messages. It is the same on every
+/// node that runs the shovel.
 fn own_queue_name(dial: Dial<'_>, bridge: &Bridge, shovel: &Shovel, source: &End) -> ShortStr {
-    // Other clusters may have the same shovel. A forced recovery only appends to the cluster's id.
+    // Other clusters may have the same shovel, so the name depends on the cluster's id. Only its
+    // first part is used, because a forced recovery appends to the id.
     let catalog = dial.context.catalog();
     let cluster = if source.is_local() {
         ""
@@ -483,7 +494,8 @@ fn own_queue_name(dial: Dial<'_>, bridge: &Bridge, shovel: &Shovel, source: &End
     ShortStr::cut(&format!("shovel: {:.50} {number:016x}", bridge.name))
 }
 
-/// Binds the shovel's own queue to the source exchange, and returns its name.
+/// Declares the queue in which a shovel collects its source exchange's messages, binds it to that
+/// exchange, and returns its name.
 async fn subscribe(
     run: &Run,
     dial: Dial<'_>,
@@ -508,7 +520,8 @@ async fn subscribe(
             result => Some(result?),
         },
         None => match declare_if_missing(dial, source, &name, &address).await {
-            // RabbitMQ's shovel only needs permissions for server-named queues.
+            // RabbitMQ's shovel only needs permissions for server-named queues, so its user may
+            // lack any for this name.
             Err(error) if error.is(ReplyCode::AccessRefused) => None,
             result => Some(result?),
         },

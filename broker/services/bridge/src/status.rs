@@ -26,7 +26,7 @@ pub struct Status {
     pub state: State,
     /// Why the bridge is blocked or has failed, in the peer's words if there are any.
     pub reason: String,
-    /// What is doubtful about a bridge that works; empty: nothing.
+    /// A warning for operators about a bridge that works; empty if there is none.
     pub warning: String,
     /// When `state` last changed, in milliseconds since 1970.
     pub changed_at_ms: u64,
@@ -40,8 +40,8 @@ pub struct Status {
     /// Messages that were taken from the source and are not confirmed yet.
     pub unconfirmed: u64,
     pub oldest_unconfirmed_ms: u64,
-    /// The ready messages of the source queue, at most five seconds ago, or a minute while nothing
-    /// changes.
+    /// The number of ready messages in the source queue. It is at most five seconds old, or a
+    /// minute while nothing changes.
     pub backlog: Option<u64>,
     pub reconnects: u64,
     /// The messages that a shovel still has to move before it deletes itself.

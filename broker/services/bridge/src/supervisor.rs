@@ -1,4 +1,5 @@
-//! The shell of [`Leases`]: runs the bridges that belong to this node, on a thread of their own.
+//! The supervisor: runs the bridges (shovels and federation links) that belong to this node, on a
+//! thread of their own. [`Leases`] decides which those are.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,7 @@ use crate::run::Run;
 use crate::status::{Report, Status};
 
 /// How often the supervisor looks for changes in the metadata and the cluster. The bridges
-/// themselves have no tick.
+/// themselves do not run on this timer.
 const TICK: Duration = Duration::from_millis(100);
 
 /// The handle to a node's bridges. Clones share their state.
@@ -31,13 +32,13 @@ pub struct Bridges(Arc<Mutex<Board>>);
 /// What the supervisor shares with other threads.
 #[derive(Default)]
 struct Board {
-    /// The bridges that run here, by their numbers.
+    /// The statuses of the bridges that run here, by the bridges' numbers.
     reports: BTreeMap<u64, Report>,
     /// The keys of the bridges that an operator wants restarted.
     restarts: BTreeSet<String>,
     /// Whether the node is shutting down.
     is_stopping: bool,
-    /// Whether this node held any bridge lease at the supervisor's last decision.
+    /// Whether this node held the lease of any bridge when the supervisor last decided what to run.
     has_leases: bool,
 }
 
@@ -81,8 +82,8 @@ impl Bridges {
         };
         let _ = timeout(within, stopped).await;
 
-        // Without a majority no lease can be released. The others take them anyway once this node
-        // is gone.
+        // Without a majority no lease can be released. The other nodes take the leases anyway once
+        // this node is gone.
         let released = async {
             while self.board().has_leases {
                 sleep(TICK / 4).await;
@@ -112,7 +113,8 @@ impl Bridges {
         }
     }
 
-    /// The supervisor's endless loop: tells [`Leases`] the facts, and performs its effects.
+    /// The supervisor's endless loop: gives [`Leases`] the state of the metadata and the cluster,
+    /// and starts, stops or submits what it decides.
     async fn supervise(self, context: Rc<Context>) {
         let Shared {
             directory,
@@ -166,6 +168,8 @@ impl Bridges {
         }
     }
 
+    /// Carries out one decision of `Leases`: submits a change of a lease, or starts or stops a
+    /// task.
     fn perform(&self, effect: Effect, context: &Rc<Context>, tasks: &mut Tasks) {
         match effect {
             Effect::Submit(change) => context.spawn(context.shared.metadata.ask(*change), || {}),

@@ -1,5 +1,5 @@
-//! A service that answers `allow` or `deny` over HTTP, in the protocol of RabbitMQ's
-//! `rabbitmq_auth_backend_http`.
+//! The login backend that asks an HTTP service, which answers `allow` or `deny`. The protocol is
+//! that of RabbitMQ's `rabbitmq_auth_backend_http`.
 
 use std::time::Duration;
 
@@ -13,14 +13,15 @@ use warren_session::logins::{Backend, Inquiry, Trace};
 
 use crate::web::{self, Client};
 
-/// The longest answer that is accepted. It bounds the tags, which each connection of the user
-/// keeps.
+/// The maximum size of the service's answer. It also bounds the user tags in that answer, which
+/// each connection of the user keeps in memory.
 const ANSWER_BYTES_MAX: usize = 4 << 10;
 
 /// The longest user name, with room for the subject of a certificate.
 const NAME_BYTES_MAX: usize = 1 << 10;
 
-/// The reason for a `deny` that has no reason of its own, or one that must not be repeated.
+/// The reason that is reported for a `deny` if the service gives none, or if the service's reason
+/// contains the password.
 const DENIED: &str = "the service denies it";
 
 /// The login backend that asks an HTTP service about each login and permission.
@@ -167,7 +168,7 @@ impl HttpBackend {
             }
         };
 
-        // The login has stored the client id as the subject.
+        // `log_in` has stored the client id in `subject`.
         let client_id = inquiry.remote.subject.as_str();
         if !client_id.is_empty() {
             fields.push((client_id_field, client_id));
@@ -207,8 +208,8 @@ fn checked_password(credentials: &Credentials) -> Result<Option<&str>, Denial> {
         return Err(Denial::Refused("the password is not UTF-8".into()));
     };
 
-    // Many web frameworks drop empty parameters, and a missing password stands for a verified
-    // certificate.
+    // Refuse a blank password. Many web frameworks drop empty parameters, and the service takes a
+    // missing password to mean that the broker has verified a certificate.
     let is_blank = password.chars().all(|c| c <= ' ');
     if is_blank {
         return Err(Denial::Refused("the password is empty".into()));
@@ -244,8 +245,8 @@ impl Backend for HttpBackend {
         Box::pin(self.log_in(credentials, trace))
     }
 
-    /// Admits a user whom another backend has authenticated. As in RabbitMQ, the service is asked
-    /// about the login too, but its tags are ignored.
+    /// Authorizes a user whom another backend has authenticated. As in RabbitMQ, the service is
+    /// asked about the login too, but the tags in its answer are ignored.
     fn authorize<'a>(
         &'a self,
         credentials: &'a Credentials,

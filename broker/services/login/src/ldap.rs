@@ -4,7 +4,12 @@
 //! logins and questions (here) ─▶ query ─▶ Directory: pool ─▶ connection ─▶ server
 //! ```
 //!
-//! A principal has the name as the client has spelled it, as in RabbitMQ.
+//! A *bind* is LDAP's login, and a *DN* (distinguished name) identifies an entry of the directory.
+//! A *query* is a configured condition, such as `vhost_access_query`. An *account* is the name and
+//! password for an LDAP bind.
+//!
+//! As in RabbitMQ, a user who has logged in keeps the name as the client has spelled it, even if
+//! the directory spells it differently.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +37,7 @@ mod query;
 #[cfg(test)]
 mod tests;
 
-/// Active Directory's limit for a user principal name.
+/// The maximum length of a user name. It is Active Directory's limit for a user principal name.
 const NAME_BYTES_MAX: usize = 1_024;
 
 /// The login backend that asks an LDAP directory.
@@ -64,7 +69,8 @@ impl Backend for Ldap {
         credentials: &'a Credentials,
         trace: &'a Trace,
     ) -> BoxFuture<'a, Result<Principal, Denial>> {
-        // Another backend's password goes to the directory only if the queries need it.
+        // Another backend has checked the password. It is sent to the directory only if the queries
+        // must bind as the user.
         let password = if self.options.other_bind == AS_USER {
             credentials.password.as_ref()
         } else {
@@ -219,8 +225,9 @@ impl Ldap {
             directory.bind(Account::user(&bind_name, password)?).await?;
         }
 
-        // A DN from the search always needs its own bind: the search may find a namesake of the
-        // account that has bound, such as one from another domain.
+        // A DN that the search has found always needs its own bind. Even after a successful bind
+        // above, the search may find another user with the same name, such as one from another
+        // domain.
         if let Some(dn) = self.look_up_dn(directory, variables, trace).await? {
             directory.bind(Account::user(&dn, password)?).await?;
             return Ok(dn);
@@ -289,8 +296,9 @@ impl Ldap {
         );
         trace.note(|| summary.clone());
 
-        // Configurations for RabbitMQ rely on the fallback to the pattern. But a pattern that is a
-        // bare variable would let the client name any entry.
+        // If the search finds nothing, `user_dn_pattern` is used, because configurations for
+        // RabbitMQ rely on that. The exception is a pattern that is just one variable, which would
+        // let the client name any entry.
         let pattern_pieces = &self.parsed.user_dn.0;
         let may_use_pattern = pattern_pieces.len() > 1;
         match &entries[..] {
@@ -300,8 +308,9 @@ impl Ldap {
         }
     }
 
-    /// Refuses a name that the directory may take for one of `loopback_users`, unless it is spelled
-    /// exactly as in that list. The list is compared exactly, so another spelling would evade it.
+    /// Refuses a name that the directory may treat as equal to one of `loopback_users`, unless it
+    /// is spelled exactly as in that list. The broker compares names with that list exactly, so
+    /// `Guest` would otherwise evade the rule that `guest` may only connect from this machine.
     fn refuse_alias_of_loopback_user(&self, name: &str, dn: &str) -> Result<(), Denial> {
         if self.loopback_users.iter().any(|user| user == name) {
             return Ok(());
@@ -366,8 +375,8 @@ impl Ldap {
         } else if let Some(password) = &remote.password
             && query.reads_directory()
         {
-            // If this bind is refused, the account or its password is gone, and so are its
-            // permissions.
+            // If this bind is refused, the user was removed or has a new password, and the
+            // permission is denied.
             let account = Account::user(&remote.subject, password)?;
             directory.bind(account).await?;
         }
@@ -381,8 +390,8 @@ impl Ldap {
         evaluation.require_true(title, query).await
     }
 
-    /// The account that searches for the user's DN before the user's bind. `None` if there is no
-    /// such search, or the user binds first and searches.
+    /// The LDAP account that searches for the user's DN before the user's own bind. `None` if no
+    /// such search is configured, or if the user binds first and the search runs as the user.
     fn lookup_account(&self) -> Option<Account> {
         let options = &self.options;
         if options.dn_lookup_attribute.is_some() {

@@ -1,7 +1,8 @@
 //! The login backends outside the broker: OAuth 2 tokens, LDAP and an HTTP service.
 //!
-//! A backend only talks to its server. The chain, the cache, the limits and the metrics are in
-//! [`warren_session::logins`]. No password or token appears in an error, a trace or the log.
+//! A backend only talks to its server. The order in which backends are tried, the cache, the limits
+//! and the metrics are in [`warren_session::logins`]. No password or token appears in an error, a
+//! log or a *trace*, which is the step-by-step explanation of a login for an operator.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
@@ -19,7 +20,8 @@ mod ldap;
 pub mod oauth2;
 pub mod web;
 
-/// The backends' thread, so that signatures and TLS handshakes delay no message.
+/// The runtime of all login backends. It has its own thread, so that signature checks and TLS
+/// handshakes delay no message.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)

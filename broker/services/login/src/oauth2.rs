@@ -1,8 +1,9 @@
-//! Logins with a JSON Web Token as the password (RFC 7519). The provider is asked for keys, never
-//! about a token.
+//! Logins with a JSON Web Token as the password (RFC 7519). Tokens are verified locally. The OAuth
+//! 2 provider is only asked for its signing keys, never about a token.
 //!
-//! No claim is read before the signature is verified. The header only chooses among the trusted
-//! keys and their own algorithms: the keys and URLs in it are ignored.
+//! No claim is read before the signature is verified. A token's header can only select one of the
+//! trusted keys, and one of that key's own algorithms. Keys and URLs that the header itself
+//! contains are ignored.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -29,7 +30,7 @@ mod refusal;
 #[cfg(test)]
 mod tests;
 
-/// The longest token. It has room for the most scopes that a token may have, with 48 bytes each.
+/// The maximum size of a token. It has room for the maximum number of scopes, with 48 bytes each.
 const TOKEN_BYTES_MAX: usize = 128 << 10;
 
 /// The login backend that verifies tokens, and takes the user's name and rights from their claims.
@@ -40,7 +41,7 @@ pub(crate) struct TokenBackend {
     provider: Option<Arc<Provider>>,
 }
 
-/// What a token's header says about its signature. Nothing of it is verified yet.
+/// The key id and algorithm that a token's header names for its signature. Neither is verified yet.
 struct TokenHeader {
     key_id: String,
     algorithm: Algorithm,
@@ -63,8 +64,8 @@ impl TokenBackend {
         })
     }
 
-    /// Checks a token's header, then its signature, then its claims, and returns whom it stands
-    /// for.
+    /// Checks a token's header, then its signature, then its claims. Returns the user that the
+    /// token identifies, with that user's tags and permissions.
     async fn check_token(&self, token: &str, trace: &Trace) -> Result<Principal, Denial> {
         let header = self.check_header(token, trace)?;
         let id = &header.key_id;

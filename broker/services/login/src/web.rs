@@ -1,5 +1,5 @@
-//! A client for HTTP and HTTPS that keeps its connections, follows no redirect, and bounds time and
-//! size.
+//! An HTTP and HTTPS client for the login backends. It reuses connections, follows no redirects,
+//! and limits the duration of a request and the size of a response.
 
 use std::io;
 use std::pin::Pin;
@@ -20,7 +20,8 @@ use warren_cluster::tls::{Credentials, Settings};
 /// The largest response body that is read. The key sets of large providers have some tens of KiB.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-/// How often a request is sent if the server closes a kept connection just as it is used.
+/// The maximum number of attempts at one request. A retry is needed if the server closes a pooled
+/// connection just as it is reused.
 const ATTEMPTS_MAX: usize = 3;
 
 /// Why a request got no response. No variant contains a URL's user, password or query.
@@ -208,7 +209,7 @@ impl tower::Service<Uri> for Connector {
             }
 
             crate::reload_certificates(&tls).await;
-            // A URL has an IPv6 address in brackets.
+            // A URL writes an IPv6 address in brackets, which are no part of the TLS server name.
             let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
             let handshake = tls.connect(host, socket.into_inner());
             let stream = tokio::time::timeout(timeout, handshake).await??;

@@ -60,6 +60,7 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
         invocation.set_document(definitions);
     }
 
+    // A forced recovery works on the stopped local node's data, and calls no node.
     let offline_exit = invocation.ends_offline(|config, survivors, accept_loss| {
         recovery::run(config, survivors, accept_loss, boot::open_replicas)
             .map_err(|error| format!("{error:#}"))
@@ -132,6 +133,7 @@ fn read_definitions(file: Option<&Path>) -> Result<String, Exit> {
 
 /// Carries out a command that consists of one request to a node.
 fn call_node(mut invocation: Invocation, runtime: &Runtime) -> Result<Exit, Exit> {
+    // A command such as `stop_app` restarts the node's process, and has its own way of retrying.
     if invocation.is_order() {
         let search = order::find_process(&invocation, &invocation.own, invocation.node_lookup());
         match runtime.block_on(search) {
@@ -198,7 +200,7 @@ fn save_plugins(file: &Path, change: PluginChange) -> Exit {
     change.exit
 }
 
-/// Prints the line that announces a command, and takes it, so that it is printed only once.
+/// Prints the line that announces a command, and clears `banner`, so that it is printed only once.
 fn show_banner(banner: &mut Option<String>) {
     if let Some(text) = banner.take() {
         let _closed = show(&text);
@@ -228,6 +230,7 @@ async fn call_with_retries(invocation: &Invocation) -> Exit {
             .await
             .unwrap_or_else(|_| Err(Failure::timed_out()))
             .and_then(|rows| save_join_answer(invocation, rows));
+        // A connectivity check also tries to connect to the ports that the node has listed.
         if let (Ok(rows), Some(node)) = (&outcome, &node) {
             let failed = unreachable_addresses(&invocation.ports_to_connect(rows, node)).await;
             if !failed.is_empty() {
@@ -235,7 +238,8 @@ async fn call_with_retries(invocation: &Invocation) -> Exit {
             }
         }
 
-        // The cluster may need the vote of the node that it is to forget.
+        // A removal that is stuck may need the vote of the very node that is to be forgotten. So
+        // ask that node to leave by itself.
         let is_stuck = outcome
             .as_ref()
             .is_err_and(|failure| matches!(failure.kind, Cause::Temporary | Cause::TimedOut));
@@ -405,7 +409,8 @@ fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Ca
     Ok(rows)
 }
 
-/// Sends one request. Prints the banner once the node has accepted the connection.
+/// Sends one request, and returns the rows of the answer. Prints `banner`, the line that announces
+/// the command, once the node has accepted the connection.
 async fn call(
     invocation: &Invocation,
     node: &str,

@@ -28,6 +28,8 @@ pub(super) fn main(args: Vec<OsString>) -> ExitCode {
     }
 }
 
+/// Runs what the command line asks for: a check, a fleet of clients, or a measurement, whose report
+/// it prints.
 fn measure(args: Vec<OsString>) -> Result<(), Error> {
     let options = Options::parse_from(args).checked()?;
     if options.check {

@@ -25,7 +25,8 @@ pub(super) fn main() -> ExitCode {
     startup::begin(&config);
     let stage = Stage::of_process();
     let is_stopped = matches!(stage, Stage::Stopped { .. });
-    // Entering a stage replaces the process, and only returns if that fails.
+    // `enter` replaces the process with one that runs in the given stage, and only returns if that
+    // fails.
     let error = match boot::run(config, stage) {
         Ok(None) => return ExitCode::SUCCESS,
         Ok(Some(next)) => next.enter().into(),

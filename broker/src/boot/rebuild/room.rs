@@ -2,8 +2,8 @@
 //!
 //! A copy only writes what is not in blob files, which is usually little. If even that does not
 //! fit, the node leaves out entries of which the other nodes have [verified](copies) their copies,
-//! and deletes the old store. Without their answer, it keeps everything and waits for that answer
-//! or for room.
+//! and deletes the old store. Without an answer from the other nodes, it keeps everything and waits
+//! for that answer or for free space.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -35,7 +35,8 @@ const POLLS_PER_REQUEST: u64 = 20;
 /// Time limit for one call to another node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Copies the old store into a new one, except for the entries that its argument rejects.
+/// A function that copies the old store into a new one, leaving out the entries that the given
+/// filter rejects.
 type CopyStore<'a> = &'a dyn Fn(Keeps<'_>) -> Result<NewStore, log::Error>;
 
 /// The open copy of an old store.
@@ -78,14 +79,14 @@ enum PartialCopy {
     Impossible(Obstacle),
 }
 
-/// Which entries a partial copy keeps although other nodes have them.
+/// Which entries a partial copy of a damaged store keeps although other nodes have them.
 #[derive(Clone, Copy)]
 enum KeptEntries {
     /// Long entries, and short ones while half of the free space is left. The other half is for the
     /// entries that no other node has.
     LongAndSomeShort,
-    /// Only long entries, whose bodies are in blob files. They take no room, unless the file system
-    /// has no hard links.
+    /// Only long entries, whose bodies are in blob files. The copy hard-links those files, so these
+    /// entries take no space, unless the file system has no hard links.
     Long,
     Nothing,
 }
@@ -108,7 +109,8 @@ pub(super) async fn copy_to_fit(
         copy,
     };
     remove(new_log)?;
-    // The node makes its reserve again when there is room.
+    // Free the disk space that the reserve file holds. The node creates that file again when there
+    // is room.
     remove(&config.node.data_dir.join(RESERVE))?;
 
     loop {

@@ -1,10 +1,10 @@
-//! An AMQP 0-9-1 client with one channel. Bridges, migrations and the load generator speak to other
-//! brokers with it.
+//! An AMQP 0-9-1 client with one channel. Shovels, federation links, migrations and the load
+//! generator use it to talk to brokers.
 //!
-//! The client has no task of its own: its owner appends to the output, calls [`Socket::turn`] to
-//! write and read, and takes the [`Event`]s. Per-message frames are parsed in place, without
-//! copying or reference counting. No server can make the client panic, or hold more than a frame
-//! and a message.
+//! The client has no task of its own. The code that uses it appends to the output, calls
+//! [`Socket::turn`] to write and read the socket once, and then takes the [`Event`]s. Per-message
+//! frames are parsed in place, without copying or reference counting. No server can make the client
+//! panic, or make it buffer more than one frame and one message.
 
 use std::io;
 use std::time::Duration;
@@ -24,7 +24,7 @@ mod socket;
 #[cfg(test)]
 mod tests;
 
-/// The one channel of each connection.
+/// The number of the only channel that a connection opens.
 pub const CHANNEL: u16 = 1;
 
 pub type Result<T> = std::result::Result<T, Error>;
@@ -42,7 +42,8 @@ pub enum Error {
     Frame(#[from] frame::Error),
     #[error("the server sent a method that cannot be read: {0}")]
     Method(#[from] method::Error),
-    /// The first field is the consumer's tag; empty for a get.
+    /// A delivery's method cannot be decoded. The first field is the consumer's tag, which is empty
+    /// for a `basic.get-ok`.
     #[error("a message cannot be read: {1}")]
     Delivery(String, method::Error),
     #[error("the server sent {0} out of turn")]
@@ -59,7 +60,8 @@ pub enum Error {
     Cancelled(ShortStr),
 }
 
-/// What a client asks for in the handshake, or has agreed on.
+/// The connection's limits and heartbeat interval: either as the client requests them in the
+/// handshake, or as they were negotiated.
 #[derive(Clone, Copy, Default)]
 pub struct Tuning {
     /// The highest channel number; 0 for no limit.
@@ -69,19 +71,19 @@ pub struct Tuning {
     pub heartbeat_s: u16,
 }
 
-/// Something that the server has sent, and that the connection's owner must handle.
+/// Something that the server has sent, and that the code using the connection must handle.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A `basic.ack` or a `basic.nack`.
+    /// A publisher confirm: a `basic.ack` or a `basic.nack`.
     Confirm {
         tag: u64,
         multiple: bool,
         is_ack: bool,
     },
-    /// The first 16 bytes of a message's body. Only occurs if messages are not kept, and the body's
-    /// first frame is long enough.
+    /// The first 16 bytes of a message's body. Only occurs if `Connection::kept_bytes_max` is
+    /// `None`, and the body's first frame has at least 16 bytes.
     BodyStart([u8; 16]),
-    /// [`Connection::message`] is complete.
+    /// A whole message has arrived. It is in [`Connection::message`].
     Message,
     /// The reply to a request.
     Reply(Box<Method>),
@@ -115,22 +117,24 @@ enum Expected {
 pub struct Connection {
     pub socket: Socket,
     pub server_properties: Table,
-    /// The server's SASL mechanisms, until the login.
+    /// The SASL mechanisms that the server has offered, separated by spaces. The login clears this.
     offered_mechanisms: String,
     pub tuning: Tuning,
-    /// A call that is not answered within this time fails.
+    /// The time limit for the server's reply to a request.
     pub call_timeout: Duration,
     /// Whether `channel.open` was sent, and the server has not closed the channel since.
     pub is_channel_open: bool,
     is_closed: bool,
-    /// The reason of the server's `connection.blocked`, while that lasts.
+    /// The reason in the server's `connection.blocked`, until it sends `connection.unblocked`.
     pub blocked: Option<ShortStr>,
     /// False while the server's `channel.flow` stops publishes.
     pub is_flowing: bool,
-    /// The callback for each method that sets `blocked` or `is_flowing`.
+    /// Is called after each `connection.blocked`, `connection.unblocked` and `channel.flow` from
+    /// the server.
     pub on_notice: fn(&mut Self, &Method),
-    /// If this is set, `message` gets each message's method and properties, and its body if that
-    /// has at most this many bytes. Otherwise they are skipped.
+    /// Whether to keep the content of received messages, and up to which body size. If set,
+    /// `message` gets each message's method and properties, and also its body if that has at most
+    /// this many bytes. If `None`, they are skipped.
     pub kept_bytes_max: Option<u64>,
     /// The message that is arriving, or the last one.
     pub message: Message,
@@ -161,7 +165,8 @@ impl Connection {
         }
     }
 
-    /// Begins the handshake, and waits for `connection.start`.
+    /// Begins the handshake: sends the protocol header, waits for `connection.start`, and records
+    /// the server's properties and SASL mechanisms.
     pub async fn greet(&mut self) -> Result<()> {
         self.socket.output.extend_from_slice(&PROTOCOL_HEADER);
         let reply = self.reply().await?;
@@ -178,8 +183,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Logs in as the URI's user, with the first of these SASL mechanisms that the server offers,
-    /// and agrees on the lower of each limit. The caller then opens a vhost.
+    /// Logs in as the URI's user, with the first of `mechanisms` that the server offers. Then
+    /// negotiates the frame and channel limits: each is the lower of the server's and the
+    /// `requested` one. The caller must open a vhost next.
     pub async fn log_in(
         &mut self,
         uri: &Uri,
@@ -248,7 +254,8 @@ impl Connection {
         self.server_properties.get(name).and_then(Value::as_str)
     }
 
-    /// Appends a method to the output: on the channel, unless it is one of the connection's.
+    /// Appends a method to the output. Methods of the class `connection` go on channel 0, and all
+    /// others on the client's one channel.
     pub fn send(&mut self, method: &Method) {
         if matches!(method, Method::ChannelOpen {}) {
             self.is_channel_open = true;
@@ -280,8 +287,8 @@ impl Connection {
         }
     }
 
-    /// Waits for the reply to a queue's declaration: its numbers of ready messages and of
-    /// consumers.
+    /// Waits for `queue.declare-ok`, and returns the queue's number of ready messages and its
+    /// number of consumers.
     pub async fn queue_counts(&mut self) -> Result<(u64, u64)> {
         match self.reply().await? {
             Method::QueueDeclareOk {
@@ -394,9 +401,10 @@ impl Connection {
         Ok(Some(Event::Message))
     }
 
-    /// The slow path: handles the methods that may arrive at any time, and returns the others. A
-    /// close is answered only once, so that a server which does not read cannot make the output
-    /// grow.
+    /// Handles a decoded method that is neither a delivery nor a confirm. Methods that the server
+    /// may send at any time are handled here, and a close or a cancel becomes an error. Any other
+    /// method is returned, as the reply to a request. A close is answered only once, so that a
+    /// server which does not read cannot make the output grow.
     fn on_method(&mut self, method: Method) -> Result<Option<Box<Method>>> {
         match method {
             Method::ConnectionClose {

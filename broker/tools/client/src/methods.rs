@@ -1,4 +1,5 @@
-//! A client's requests, with the usual values for their other arguments.
+//! Builds the AMQP methods that a client sends, with the usual values for the arguments that the
+//! caller does not give.
 
 use bytes::Bytes;
 use warren_codec::amqp091::{Method, ShortStr, Table};
@@ -43,7 +44,7 @@ pub(crate) fn login(uri: &Uri, mechanism: &str, client_properties: Table) -> Met
             let mut fields = Table::new();
             fields.insert("LOGIN", uri.user.clone());
             fields.insert("PASSWORD", uri.password.clone());
-            // A table without its length.
+            // The response of AMQPLAIN is a table without its length prefix.
             fields.to_bytes().slice(4..)
         }
         _ => Bytes::new(),
@@ -67,12 +68,13 @@ pub fn close(reason: &'static str) -> Method {
     }
 }
 
-/// Declares a durable queue. Without `arguments` the declaration is passive.
+/// Builds the `queue.declare` for a durable queue. Without `arguments` the declaration is passive.
 pub fn declaration(queue: &ShortStr, arguments: Option<&Table>) -> Method {
     flagged_declaration(queue, arguments, (true, false))
 }
 
-/// Declares a queue with the given flags. Without `arguments` the declaration is passive.
+/// Builds the `queue.declare` for a queue with the given `durable` and `auto_delete` flags. Without
+/// `arguments` the declaration is passive.
 pub fn flagged_declaration(
     queue: &ShortStr,
     arguments: Option<&Table>,
@@ -113,10 +115,12 @@ pub fn queue_deletion(queue: ShortStr) -> Method {
     }
 }
 
-/// An exchange's type, whether it is durable, auto-delete and internal, and its arguments.
+/// The settings for declaring an exchange: its type, its flags `(durable, auto_delete, internal)`,
+/// and its arguments.
 pub type Declared = (&'static str, (bool, bool, bool), Table);
 
-/// Declares an exchange. Without `declared`, the declaration is passive.
+/// Builds the `exchange.declare` with the settings in `declared`. Without them, the declaration is
+/// passive.
 pub fn exchange_declaration(exchange: &ShortStr, declared: Option<Declared>) -> Method {
     let exchange = exchange.clone();
     let passive = declared.is_none();

@@ -1,4 +1,5 @@
-//! A client's socket with its buffers and heartbeats. It knows no protocol.
+//! A client's socket with its buffers and heartbeats, independent of the protocol. A *turn* is one
+//! attempt to write the pending output and to read the available input.
 
 use std::future::poll_fn;
 use std::io;
@@ -27,11 +28,12 @@ pub struct Socket {
     pub(crate) parsed: usize,
     /// The minimum free capacity of `input` before a read.
     read_bytes: usize,
-    /// The bytes to send. The owner appends to them.
+    /// The bytes to send. The code that uses the socket appends to them.
     pub output: BytesMut,
     /// Whether the output's memory is kept for the next write, however large it is.
     pub reuses_output: bool,
-    /// The output that is being written. TLS must be given the same bytes until it has taken them.
+    /// The part of the output that is being written. It is kept apart from `output`, because TLS
+    /// must be offered the same bytes until it has accepted them.
     writing: BytesMut,
     /// How many bytes of `writing` the stream has taken.
     written: usize,
@@ -59,15 +61,15 @@ impl Socket {
         }
     }
 
-    /// Sets the size of the read buffer, which only suits a handshake at first. A large frame makes
-    /// it grow further.
+    /// Enlarges the read buffer to `bytes`. The initial size only suits a handshake. A large frame
+    /// makes the buffer grow further.
     pub fn set_input_bytes(&mut self, bytes: usize) {
         self.read_bytes = bytes / 2;
         self.input.reserve(bytes);
     }
 
-    /// From now on, sends `frame` once in each `period`, and fails if nothing arrives for
-    /// `silence_max`.
+    /// Starts to send the heartbeat `frame` once in each `period`. If `silence_max` is given, the
+    /// socket fails when nothing has arrived for that long.
     pub fn start_heartbeats(
         &mut self,
         frame: &'static [u8],
@@ -78,7 +80,7 @@ impl Socket {
         self.silence = silence_max.map(|max| (max, Box::pin(sleep(max))));
     }
 
-    /// The error for a server that has not answered for this time.
+    /// Builds the error that says that the server has not answered within `time`.
     pub fn silent(&self, time: Duration) -> Error {
         Error::Silent {
             address: self.address.clone(),
@@ -104,14 +106,15 @@ impl Socket {
         self.output.is_empty() && self.writing.is_empty()
     }
 
-    /// Writes pending output and reads available input. Returns when either makes progress. It may
-    /// be cancelled.
+    /// Writes pending output and reads available input. Returns as soon as either makes progress.
+    /// The future is safe to cancel.
     pub async fn turn(&mut self) -> Result<()> {
         poll_fn(|cx| self.poll_turn(cx, true)).await
     }
 
     /// Writes pending output and, with `may_read`, reads available input. Is ready when either
-    /// makes progress. A server does not count as silent while its client may not read.
+    /// makes progress. Also sends heartbeats. Without `may_read`, the timeout for a silent server
+    /// is suspended.
     pub fn poll_turn(&mut self, cx: &mut Context<'_>, may_read: bool) -> Poll<Result<()>> {
         while let Some((frame, ticks)) = &mut self.heartbeats
             && ticks.poll_tick(cx).is_ready()
@@ -138,8 +141,8 @@ impl Socket {
             }
         }
         match (read, written) {
-            // A server sends its reason before it closes, so that is read before a write error is
-            // reported.
+            // A server sends the reason for a close before it closes the socket. So input that was
+            // read takes precedence over a write error.
             (Poll::Ready(Ok(1..)), _) | (Poll::Pending, Poll::Ready(Ok(()))) => Poll::Ready(Ok(())),
             (_, Poll::Ready(Err(error))) | (Poll::Ready(Err(error)), _) => {
                 Poll::Ready(Err(error.into()))

@@ -20,7 +20,8 @@ use crate::{Error, Options, uri::Uri};
 pub(super) mod receiver;
 pub(super) mod sender;
 
-/// This client's session windows, in frames. Only link credit is to limit deliveries.
+/// The size of this client's session windows, in frames. It is so large that only link credit
+/// limits deliveries.
 const WINDOW: u32 = i32::MAX as u32;
 
 /// The length of a protocol header, and of a frame's header.
@@ -28,7 +29,7 @@ const HEAD_LEN: usize = 8;
 
 /// Connects, logs in with PLAIN and begins the session. Also returns the server's `begin`.
 async fn open(uri: &Uri, options: &Options) -> Result<(Connection, Begin), Error> {
-    // The clients of a check give a silent node up.
+    // With `--check`, a client disconnects from a node that stays silent, so that it can fail over.
     let silence_max = options.check.then_some(SILENCE_MAX);
     let mut connection = connect(
         uri,
@@ -113,7 +114,8 @@ fn put<'a>(socket: &mut Socket, performative: &impl Composite<'a>) {
     frame::put(&mut socket.output, 0, performative);
 }
 
-/// Writes pending output, and skips frames until `pick` accepts one.
+/// Writes pending output, and reads frames until `pick` returns a value for one. Skips the other
+/// frames. Fails after the connection's `call_timeout`.
 async fn wait<T>(
     connection: &mut Connection,
     pick: fn(Performative<'_>) -> Option<T>,

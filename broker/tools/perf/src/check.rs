@@ -1,12 +1,16 @@
-//! `--check`: clients work through all nodes of a broker while faults come and go, and every
-//! message is accounted for.
+//! `--check`: publishers and consumers use all nodes of a cluster while faults are caused and
+//! repaired. At the end, it verifies that no message was lost, duplicated or reordered.
 //!
 //! ```text
 //! declare -> for each fault: cause it, wait for the clients, repair it, wait again, print their pause
 //!         -> stop the publishers, let the consumers catch up -> print the account
 //! ```
 //!
-//! It knows nothing of the broker but its addresses and the commands of `--fault`. A fault that was
+//! A *fault* is a pair of shell commands from `--fault`: one causes it, such as by killing a node,
+//! and one repairs it. A client's *pause* is the time between two of its confirms or deliveries.
+//! The *account* is the final table of confirmed, delivered and lost messages.
+//!
+//! The check knows nothing of the broker but its addresses and those commands. A fault that was
 //! caused is always repaired, also after an error or a signal.
 
 use std::{
@@ -36,43 +40,45 @@ mod client;
 pub mod history;
 mod mqtt;
 
-/// A client gives its node up after this time of silence.
+/// A client disconnects and tries the next node if its node is silent for this long.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// A client gives its node up if a request has no reply after this time.
+/// A client disconnects and tries the next node if a request has no reply after this long.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How often the run looks at its clients.
+/// How often the check polls its clients' state while it waits for a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// By this time after a change, the confirms and deliveries that were on their way before it have
-/// arrived.
+/// How long a confirm or a delivery is assumed to be in flight at most. One that arrives later than
+/// this after a fault or a repair proves that the broker works.
 const IN_FLIGHT: Duration = Duration::from_secs(1);
 
-/// A fault is repaired after this long even if clients still wait, as they do when no majority is
-/// left.
+/// A fault is repaired after this long even if some clients still make no progress, as happens when
+/// the cluster has lost its majority.
 const FAULT_MAX: Duration = Duration::from_secs(15);
 
-/// What the run and its clients share.
+/// The options and the state that the check's main task shares with the publishers and consumers.
 struct Shared {
     options: Options,
     state: Mutex<State>,
 }
 
-/// What the clients have observed so far, and what the run tells them.
+/// What the publishers and consumers have observed so far, and the main task's instructions to
+/// them.
 #[derive(Default)]
 struct State {
     history: History,
-    /// The publishers, then the consumers.
+    /// The status of each client: first the publishers, then the consumers.
     clients: Vec<ClientStatus>,
-    /// The number of faults that have been repaired. When it rises, clients that failed over return
-    /// to their own node.
+    /// The number of faults that have been repaired. When it rises, clients that have failed over
+    /// return to the node that they started on.
     repaired_faults: u32,
     /// Publishers send no new messages, because the time is over or a signal has arrived.
     is_ending: bool,
     /// The number of SIGINT, SIGTERM and SIGHUP signals so far.
     signals: u32,
-    /// How often an MQTT client was told that its session is not present.
+    /// How often an MQTT client has reconnected and found that the broker had lost its persistent
+    /// session.
     lost_sessions: u32,
 }
 
@@ -96,8 +102,9 @@ impl Shared {
         Wait::Done
     }
 
-    /// Waits until every client has got a confirm or a delivery that was not yet in flight at the
-    /// call, or a signal ends the run. Fails with [`Error::Stalled`] after `limit`.
+    /// Waits until every client has got a new confirm or delivery, or a signal ends the run. Those
+    /// that arrive within `IN_FLIGHT` do not count, because they may have been sent earlier. Fails
+    /// with [`Error::Stalled`] after `limit`.
     async fn wait_for_progress(&self, limit: Duration) -> Result<(), Error> {
         let in_flight_until = Instant::now() + IN_FLIGHT;
         let has_progressed = |client: &ClientStatus| client.progressed_at > in_flight_until;
@@ -109,7 +116,8 @@ impl Shared {
         }
     }
 
-    /// The error that says how many clients still wait after `limit`, with the last error of one.
+    /// Builds the error for clients that have made no progress within `limit`. It says how many
+    /// clients `is_stalled` selects, and quotes the last connection error of one of them.
     fn stall_error(&self, limit: Duration, is_stalled: impl Fn(&ClientStatus) -> bool) -> Error {
         let state = self.state.lock();
         let clients = &state.clients;
@@ -133,9 +141,10 @@ impl Shared {
     }
 }
 
-/// Runs the check, and writes a line for each fault and then the account to `out`. `options` must
-/// have passed [`Options::checked`]. SIGINT, SIGTERM and SIGHUP end the run early and in good
-/// order; a second signal also ends the wait for missing messages.
+/// Runs the check. Writes a line for each fault to `out`, and then the table of confirmed,
+/// delivered and lost messages. `options` must have passed [`Options::checked`]. SIGINT, SIGTERM
+/// and SIGHUP end the run early but in an orderly way; a second signal also ends the wait for
+/// missing messages.
 ///
 /// # Errors
 ///
@@ -155,9 +164,9 @@ pub fn run(options: Options, out: &mut impl Write) -> Result<(), Error> {
     runtime.block_on(run_phases(&shared, out))
 }
 
-/// Declares the queues, runs the clients through the faults, prints the account, and cleans up.
-/// Once the clients have started, an error does not skip the later phases; the first error is
-/// returned.
+/// Declares the queues, runs the clients through the faults, prints what became of the messages,
+/// and cleans up. Once the clients have started, an error does not skip the later phases; the first
+/// error is returned.
 async fn run_phases(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error> {
     let options = &shared.options;
     listen_for_signals(shared)?;
@@ -209,8 +218,8 @@ fn listen_for_signals(shared: &Arc<Shared>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Declares each queue through another node, because brokers place a queue's leader where it is
-/// declared. Fails if a queue has messages or consumers already.
+/// Declares the queues, each through a different node as far as possible, because brokers place a
+/// queue's leader where it is declared. Fails if a queue has messages or consumers already.
 async fn declare_queues(options: &Options) -> Result<(), Error> {
     for (queue, uri) in (0..options.queues).zip(options.uri.iter().cycle()) {
         let mut control = match open(uri, options.stall(), 0).await {
@@ -228,8 +237,9 @@ async fn declare_queues(options: &Options) -> Result<(), Error> {
     Ok(())
 }
 
-/// Causes and repairs one fault after the other, for `--seconds` or with `--once` each fault once,
-/// and prints the clients' pause for each. The first fault is caused however short the time is.
+/// Causes and repairs the faults one after the other, and prints for each how long the clients made
+/// no progress. It cycles through the faults for `--seconds`, or with `--once` runs each fault
+/// once. The first fault is always caused, however short `--seconds` is.
 async fn run_faults(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
     let options = &shared.options;
     let began_at = Instant::now();
@@ -276,20 +286,20 @@ async fn run_faults(shared: &Shared, out: &mut impl Write) -> Result<(), Error> 
     shared.wait_for_progress(options.stall()).await
 }
 
-/// Runs the shell command `cause`, waits for the clients to go on, and runs `repair`. The repair
-/// runs even if `cause` has failed.
+/// Runs the shell command `cause`, waits until the clients make progress again or `FAULT_MAX` is
+/// over, and runs `repair`. The repair runs even if `cause` has failed.
 async fn cause_and_repair(shared: &Shared, cause: &str, repair: &str) -> Result<(), Error> {
     let cause_result = run_shell_command(cause).await;
     if cause_result.is_ok() {
-        // A stall is no error here: clients that still wait show in the pause.
+        // A timeout is no error here. It shows in the pause that is printed for this fault.
         let _ = shared.wait_for_progress(FAULT_MAX).await;
     }
     let repair_result = run_shell_command(repair).await;
     cause_result.and(repair_result)
 }
 
-/// Describes the longest pause of the clients that kept their connection, and of those that lost
-/// it.
+/// Describes the longest time for which a client got no confirm or delivery. It is given separately
+/// for the clients that kept their connection, and for those that lost it.
 fn describe_pauses(clients: &[ClientStatus]) -> String {
     let (connected_clients, reconnected_clients): (Vec<_>, Vec<_>) =
         clients.iter().partition(|client| client.error.is_none());
@@ -308,7 +318,9 @@ fn describe_pauses(clients: &[ClientStatus]) -> String {
     format!("pause {}", descriptions.join(", "))
 }
 
-/// Stops the publishers, waits for the consumers, prints the account, and returns the verdict.
+/// Stops the publishers, waits for the last confirms and deliveries, and prints what became of the
+/// messages. Fails if the broker has broken a guarantee, or has left messages undelivered or
+/// unconfirmed.
 async fn drain_and_account(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
     let options = &shared.options;
     let stall = options.stall();
@@ -343,8 +355,9 @@ async fn drain_and_account(shared: &Shared, out: &mut impl Write) -> Result<(), 
     Ok(())
 }
 
-/// Waits until the clients are quiet, and checks their history. While a confirmed message is
-/// missing, the wait goes on until they have been quiet for `--stall` seconds.
+/// Waits until no client has got a confirm or a delivery for `IN_FLIGHT`, and then checks the
+/// history. If a confirmed message is still missing, the wait goes on until nothing has arrived for
+/// `--stall` seconds.
 async fn wait_for_final_account(shared: &Shared) -> Account {
     let began_at = Instant::now();
     loop {

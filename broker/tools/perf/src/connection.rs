@@ -32,8 +32,8 @@ pub(super) const GOODBYE: &str = "Goodbye";
 /// A task's stop signal. Dropping the sender triggers it.
 pub(super) type Stop = oneshot::Receiver<()>;
 
-/// Opens the socket, and sends nothing. AMQP 1.0 uses only the socket and the limits of the
-/// connection.
+/// Opens the TCP connection, with TLS if the URI asks for it, and sends no AMQP yet. Protocols
+/// other than AMQP 0-9-1 use only the socket and the limits of the returned `Connection`.
 pub(super) async fn connect(uri: &Uri, call_timeout: Duration) -> Result<Connection, Error> {
     let stream = timeout(
         CONNECT_TIMEOUT,
@@ -57,6 +57,7 @@ pub(super) async fn connect(uri: &Uri, call_timeout: Duration) -> Result<Connect
     Ok(Connection::new(socket, FRAME_MAX, call_timeout))
 }
 
+/// Runs the TLS handshake on `stream`, with the TLS options in the URI's query.
 async fn secure(uri: &Uri, stream: TcpStream) -> Result<Box<dyn Stream>, Error> {
     let settings = Settings::verifying()
         .with_query(&uri.query)
@@ -71,8 +72,8 @@ async fn secure(uri: &Uri, stream: TcpStream) -> Result<Box<dyn Stream>, Error> 
     })?))
 }
 
-/// Connects, logs in with PLAIN and opens the channel. With a `heartbeat_s` of 0, messages are the
-/// only traffic.
+/// Connects with AMQP 0-9-1, logs in with PLAIN, and opens the vhost and the channel. A
+/// `heartbeat_s` of 0 turns heartbeats off.
 pub(super) async fn open(
     uri: &Uri,
     call_timeout: Duration,
@@ -108,7 +109,8 @@ pub(super) async fn open(
     Ok(connection)
 }
 
-/// Tries `work` with one node after the other, until it succeeds.
+/// Calls `work` with the URI of one node after the other, until it succeeds. If all fail, returns
+/// the last error.
 pub(super) async fn at_any_node<T>(
     options: &Options,
     mut work: impl AsyncFnMut(&Uri) -> Result<T, Error>,
@@ -122,7 +124,8 @@ pub(super) async fn at_any_node<T>(
     result
 }
 
-/// Returns when the socket makes progress, and once when `stop` fires.
+/// Writes and reads the socket, and returns as soon as either makes progress. It also returns when
+/// `stop` fires; later calls ignore `stop`.
 pub(super) async fn turn(socket: &mut Socket, stop: &mut Stop) -> warren_client::Result<()> {
     tokio::select! {
         biased;
@@ -134,7 +137,8 @@ pub(super) async fn turn(socket: &mut Socket, stop: &mut Stop) -> warren_client:
 /// The server's product name and version.
 pub(super) fn product(connection: &Connection) -> String {
     let text = |name| connection.server_property(name).unwrap_or("?");
-    // Warren names RabbitMQ as its product, because client libraries enable features by it.
+    // Warren reports RabbitMQ as its `product`, because client libraries enable features by that
+    // name. Its real name is in `platform`.
     if text("platform").starts_with("Warren ") {
         return text("platform").to_owned();
     }

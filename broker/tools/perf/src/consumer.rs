@@ -13,7 +13,7 @@ use crate::{Error, amqp10, stomp, stream, topology::consume, unexpected, uri::Ur
 /// A connection that consumes, acknowledges, and measures the latency of each delivery.
 pub(super) struct Consumer {
     connection: Connection,
-    /// `None` with AMQP 0-9-1.
+    /// The state for AMQP 1.0, STOMP or the stream protocol. `None` with AMQP 0-9-1.
     receiver: Option<Receiver>,
     /// The number of `basic.consume` requests that still await their reply.
     pending_consumes: usize,
@@ -35,13 +35,14 @@ enum Role {
     Worker,
     /// The next `basic.get`.
     Getter(Method),
-    /// A reply with the request's timestamp.
+    /// With `--calls`, the consumer that answers requests: it sends a reply with the request's
+    /// timestamp.
     Service(Template),
-    /// The next call.
+    /// With `--calls`, the consumer that receives the replies: it sends the next request.
     Caller(Template),
 }
 
-/// What a protocol other than AMQP 0-9-1 adds to the connection.
+/// A consumer's protocol state, for protocols other than AMQP 0-9-1.
 pub(super) enum Receiver {
     Amqp10(amqp10::receiver::Receiver),
     Stomp(Box<stomp::Client>),
@@ -67,8 +68,9 @@ impl Receiver {
         Ok((connection, receiver.map(Self::Amqp10)))
     }
 
-    /// The tag of the next complete delivery, and whether it is a redelivery. Calls `on_body` when
-    /// a body begins.
+    /// Parses the input up to the next complete delivery, and returns its tag and whether it is a
+    /// redelivery. `None` if more input is needed. Calls `on_body` with the body, or its first
+    /// part. The tag is 0 with STOMP and the stream protocol.
     pub(super) fn next_delivery(
         &mut self,
         socket: &mut Socket,
@@ -94,7 +96,7 @@ impl Receiver {
         }
     }
 
-    /// Renews the credit, if the protocol has that.
+    /// Renews the link credit with AMQP 1.0. Does nothing with the other protocols.
     pub(super) fn grant(&mut self, socket: &mut Socket) {
         if let Self::Amqp10(receiver) = self {
             receiver.grant(socket);
@@ -111,7 +113,8 @@ impl Receiver {
 }
 
 impl Consumer {
-    /// Connects consumer number `index`. Its first request leaves in [`Consumer::run`].
+    /// Connects consumer number `index`. With AMQP 0-9-1, its `basic.consume` or `basic.get` is
+    /// only sent once [`Consumer::run`] is called.
     pub(super) async fn open(options: &Options, index: u32) -> Result<Self, Error> {
         let uri = options.uri_of(options.publishers + index);
         let queues = options.queues_of(index, options.consumers);
@@ -123,8 +126,8 @@ impl Consumer {
         if receiver.is_none() && options.prefetch > 0 {
             connection.call(&qos(options.prefetch)).await?;
         }
-        // The replies are interleaved with the first deliveries, so the consumer's task awaits
-        // them.
+        // The `basic.consume-ok` replies are interleaved with the first deliveries, so they are
+        // awaited in `run` and not here.
         let pending_consumes = if receiver.is_some() || options.get {
             0
         } else {
@@ -197,8 +200,9 @@ impl Consumer {
         }
     }
 
-    /// Counts the deliveries that the socket has read, and sends what the consumer's role and
-    /// `--ack-every` ask for.
+    /// Counts the deliveries that the socket has read, and records their latencies. Sends the
+    /// replies, requests or gets that the consumer's role calls for, and an acknowledgement after
+    /// every `--ack-every` deliveries.
     fn read(&mut self, metrics: &mut MetricGroup) -> Result<(), Error> {
         let totals = &mut metrics.totals;
         let deliver_latencies = &mut metrics.deliver_latencies;
@@ -233,8 +237,9 @@ impl Consumer {
         Ok(())
     }
 
-    /// The tag of the next complete delivery, and whether it is a redelivery. Calls `on_stamp` when
-    /// a body begins.
+    /// Parses the input up to the next complete delivery, and returns its tag and whether it is a
+    /// redelivery. `None` if more input is needed. Calls `on_stamp` with the publish timestamp at
+    /// the start of each body.
     fn next_delivery(
         &mut self,
         mut on_stamp: impl FnMut(u64),

@@ -1,5 +1,9 @@
-//! `--fleet`: many idle MQTT devices with clean sessions, which move to the other nodes when theirs
-//! dies.
+//! `--fleet`: simulates many idle MQTT devices with clean sessions. When a node dies, its devices
+//! reconnect to the other nodes.
+//!
+//! A *wave* is one burst of connecting: at the start, or after devices have lost their connections.
+//! It is complete when all devices are subscribed. A *broadcast* is then published to a topic to
+//! which all devices subscribe, to verify that each one gets messages.
 //!
 //! ```text
 //! all devices connect and subscribe at once -> a broadcast must reach each -> idle until one loses its connection -> again
@@ -25,12 +29,14 @@ use crate::{Error, Options, connection::at_any_node, report::grouped};
 /// The keep alive that most client libraries have by default.
 const KEEP_ALIVE_S: u16 = 60;
 
-/// After a failed attempt a device waits for up to the first time, which doubles up to the second.
+/// The bounds of a device's back-off after a failed attempt to connect. The longest wait starts at
+/// `RETRY_MIN`, and doubles with each failure up to `RETRY_MAX`.
 const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(4);
 
-/// An address has fewer than 30,000 ephemeral ports, and Linux is slow to find one when most are
-/// taken.
+/// How many devices share one local source address when they connect to a loopback address. An
+/// address has fewer than 30,000 ephemeral ports, and Linux is slow to find a free one when most
+/// are taken.
 const DEVICES_PER_ADDRESS: u32 = 1000;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -46,10 +52,12 @@ struct Fleet {
 #[derive(Default)]
 struct State {
     subscribed: u32,
-    /// When the first device of this wave lost its connection.
+    /// When the current wave of connecting began: at the start of the run, or when a device lost
+    /// its connection. `None` between waves.
     began: Option<Instant>,
-    /// The subscriptions and the failed attempts of this wave.
+    /// How many devices have subscribed during the current wave of connecting.
     arrivals: u64,
+    /// How many attempts to connect and subscribe have failed during the current wave.
     failures: u64,
     error: Option<String>,
     /// The payload of the latest broadcast, and how many devices it has reached.
@@ -57,9 +65,10 @@ struct State {
     reached: u32,
 }
 
-/// Runs a fleet of `size` devices for `--seconds` after its first wave, or until SIGINT or SIGTERM,
-/// and writes a line for each wave to `out`. Fails if a wave or its broadcast is not complete at
-/// the end, or stalls.
+/// Runs a fleet of `size` devices. It ends `--seconds` after all have first connected, or at SIGINT
+/// or SIGTERM. Writes to `out` how long each wave of connecting took, and how long a broadcast then
+/// took to reach all devices. Fails if a wave or its broadcast stalls, or is not complete at the
+/// end.
 pub fn run(options: Options, size: u32, out: &mut impl Write) -> Result<(), Error> {
     super::runtime(options.threads)?.block_on(async {
         let mut addresses = Vec::new();
@@ -101,6 +110,9 @@ impl Fleet {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Supervises the devices until `--seconds` are over. For each wave, waits until all devices
+    /// are subscribed, sends a broadcast, waits until it has reached them all, and prints both
+    /// durations.
     async fn watch(&self, out: &mut impl Write) -> Result<(), Error> {
         let mut end = None;
         for wave in 1.. {
@@ -137,8 +149,8 @@ impl Fleet {
 
             let _publisher = self.broadcast().await?;
             let sent = Instant::now();
-            // A device that loses its connection may miss the broadcast. The next wave has another
-            // one.
+            // A device that loses its connection may miss the broadcast. So stop waiting if a new
+            // wave begins, which will have its own broadcast.
             self.until_all(|state| {
                 if state.began.is_some() {
                     self.size
@@ -168,8 +180,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Waits until `count` is that of all devices. Fails if it reaches no new high for `--stall`
-    /// seconds.
+    /// Waits until `count` equals the number of devices. Fails if the count makes no progress for
+    /// `--stall` seconds.
     async fn until_all(&self, count: impl Fn(&State) -> u32) -> Result<(), Error> {
         let mut lowest = u32::MAX;
         let mut highest = 0;
@@ -216,8 +228,9 @@ impl Fleet {
         format!("{}/all", self.options.queue_prefix)
     }
 
-    /// Publishes to the common topic through the first node that accepts a connection, which is
-    /// returned.
+    /// Publishes the current broadcast to the topic that all devices subscribe to, through the
+    /// first node that accepts a connection. Returns that connection's socket, so that the caller
+    /// can keep it open.
     async fn broadcast(&self) -> Result<Socket, Error> {
         let mut client = self.client(self.size);
         let connection = at_any_node(&self.options, async |uri| client.open(uri).await).await?;
@@ -272,6 +285,8 @@ impl Fleet {
         Ok(socket)
     }
 
+    /// Runs the device with this number forever. Whenever its connection fails, it records that and
+    /// connects again, to another node if there is one.
     async fn device(self: Arc<Self>, number: u32) {
         let mut client = self.client(number);
         let nodes = self.addresses.len();
@@ -301,6 +316,8 @@ impl Fleet {
         }
     }
 
+    /// Connects a device to `node`, subscribes, and counts the broadcasts that it receives, until
+    /// the connection fails. Sets `has_subscribed` once the subscription is in place.
     async fn serve(
         &self,
         client: &mut Client,
@@ -330,7 +347,8 @@ impl Fleet {
         loop {
             client.receive(&mut socket, |payload, _| {
                 let state = &mut *self.state();
-                // A second copy must not stand in for the copy of another device.
+                // Count each broadcast only once for this device, so that a duplicate cannot hide
+                // that another device has missed it.
                 if payload == state.broadcast.as_bytes() && payload != last {
                     state.reached += 1;
                     last = payload.to_vec();

@@ -8,8 +8,8 @@ use serde::Serialize;
 /// The highest latency that is recorded. Longer ones are clamped to it.
 const MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// A histogram of microseconds with three significant digits. It grows on demand, so many
-/// connections need little memory.
+/// A histogram of latencies in microseconds, with three significant digits. It grows on demand, so
+/// that many connections need little memory.
 pub(super) struct Latencies {
     histogram: Histogram<u32>,
     /// The latencies of messages published before this time are not recorded.
@@ -26,8 +26,9 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Records a latency. Ignores timestamps from before the measurement or from the future, as in
-    /// foreign messages.
+    /// Records the latency of a message that was published at `stamp` and has arrived at `now`,
+    /// both in nanoseconds. Ignores a `stamp` from before the measurement or from the future, as it
+    /// occurs in messages that other programs have published.
     pub(super) fn record(&mut self, stamp: u64, now: u64) {
         if (self.from_ns..=now).contains(&stamp) {
             let us = (now - stamp)

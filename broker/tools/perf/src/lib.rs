@@ -11,10 +11,12 @@
 //!              each counts into its own Meter; run reads them every second and at the end -> report
 //! ```
 //!
-//! With `--check` it does not measure, but accounts for every message while nodes fail: see
-//! [`check`]. With `--fleet` it plays many idle devices: see [`fleet`].
+//! With `--check` it does not measure speed, but verifies that no message is lost, duplicated or
+//! reordered while nodes fail: see [`check`]. With `--fleet` it simulates many idle MQTT devices:
+//! see [`fleet`].
 //!
-//! It is independent of Warren and relies only on the protocol and RabbitMQ's documentation of it.
+//! The load generator assumes nothing specific to Warren about the broker. It relies only on the
+//! protocols and on RabbitMQ's documentation of them.
 
 use std::io;
 
@@ -94,6 +96,7 @@ pub enum Error {
     Task(#[from] tokio::task::JoinError),
 }
 
+/// Builds the error for something that the server has sent at the wrong time. `what` names it.
 fn unexpected(what: &'static str) -> Error {
     warren_client::Error::Unexpected(what).into()
 }

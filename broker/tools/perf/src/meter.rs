@@ -35,7 +35,7 @@ pub(super) struct MetricGroup {
     pub(super) deliver_latencies: Latencies,
 }
 
-/// The message counters of one connection, or of all.
+/// The message counters of one connection, or their sums over all connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Totals {
     pub(super) published: Total,

@@ -36,7 +36,8 @@ pub(super) struct Client {
     unreleased: BTreeSet<u16>,
 }
 
-/// A packet that [`Client::next`] leaves to its caller.
+/// A packet from the server that [`Client::next`] does not handle itself, but returns to its
+/// caller.
 pub(super) enum Answer {
     /// PUBACK, PUBREC or PUBCOMP: the packet's [`kind`], its packet id, and whether it reports
     /// success.
@@ -45,7 +46,8 @@ pub(super) enum Answer {
 }
 
 impl Client {
-    /// The client with this index among the publishers, then the consumers.
+    /// Creates the client with this index. The publishers have the first indexes, and the consumers
+    /// follow.
     pub(super) fn new(options: &Options, index: u32) -> Self {
         let properties = Properties {
             session_expiry_s: options.persistent.then_some(SESSION_EXPIRY_S),
@@ -69,8 +71,8 @@ impl Client {
         }
     }
 
-    /// Deletes the session that an earlier run has left under this client id, if the client would
-    /// resume it.
+    /// Deletes the persistent session that an earlier run may have left under this client id, by
+    /// connecting once with a clean start. Does nothing if this client uses clean sessions anyway.
     pub(super) async fn delete_session(&self, uri: &Uri) -> Result<(), Error> {
         if self.connect.clean_start {
             return Ok(());
@@ -95,8 +97,8 @@ impl Client {
         Ok(connection)
     }
 
-    /// Sends CONNECT and waits for CONNACK. With a keep alive, the server is given up after it was
-    /// silent for that long.
+    /// Sends CONNECT and waits for CONNACK. If a keep alive is in effect, starts to send PINGREQ,
+    /// and makes the socket fail when the server is silent for a whole keep alive interval.
     pub(super) async fn log_in(&mut self, socket: &mut Socket, uri: &Uri) -> Result<(), Error> {
         let user = if uri.vhost == "/" {
             uri.user.clone()
@@ -143,7 +145,8 @@ impl Client {
         Ok(())
     }
 
-    /// Fails unless the server grants `qos` for all filters. Messages may arrive before SUBACK.
+    /// Subscribes to the topic filters, and fails unless the server grants `qos` for all of them.
+    /// Messages that arrive before SUBACK are passed to `on_message`.
     pub(super) async fn subscribe(
         &mut self,
         socket: &mut Socket,
@@ -177,6 +180,8 @@ impl Client {
         })
     }
 
+    /// Sends `request`, and waits for the server's answer. Messages that arrive meanwhile are
+    /// passed to `on_message`.
     async fn call(
         &mut self,
         socket: &mut Socket,
@@ -199,9 +204,9 @@ impl Client {
             .map_err(|_| socket.silent(within))?
     }
 
-    /// Handles what the socket has read, up to the next answer. Acknowledges each delivery, and
-    /// tells `on_message` its payload and whether it may have had it before: with QoS 2 it never
-    /// may.
+    /// Handles the packets that the socket has read, until one has to be returned to the caller.
+    /// Acknowledges each delivery, and calls `on_message` with its payload and whether it may be a
+    /// duplicate. With QoS 2, duplicates are filtered out here, so that flag is always false.
     pub(super) fn next(
         &mut self,
         socket: &mut Socket,
@@ -261,7 +266,8 @@ impl Client {
         Ok(None)
     }
 
-    /// [`Client::next`] for a client that awaits no answer.
+    /// Handles the deliveries that the socket has read, as [`Client::next`] does. Fails at a packet
+    /// that answers a request, because the client awaits none.
     pub(super) fn receive(
         &mut self,
         socket: &mut Socket,
@@ -300,7 +306,8 @@ pub(super) fn topic(options: &Options, queue: u32) -> String {
     format!("{}/{}", options.queue_prefix, queue + 1)
 }
 
-/// A PUBLISH whose copies get their packet ids from [`set_id`].
+/// Encodes the PUBLISH for the topic with the index `queue`. It is copied for each message, and
+/// [`set_id`] gives each copy its packet id.
 pub(super) fn template(options: &Options, queue: u32) -> Template {
     let mut packet = BytesMut::new();
     let qos = options.qos();
@@ -316,8 +323,8 @@ pub(super) fn template(options: &Options, queue: u32) -> Template {
     Template::of(&packet, packet.len() - options.size, options.size)
 }
 
-/// Gives the copy of a template with QoS 1 or 2 the packet id of the message with this number,
-/// counted from 0.
+/// Writes the packet id for the message with this `number`, counted from 0, into `packet`. That
+/// must be a copy of a PUBLISH template with QoS 1 or 2.
 pub(super) fn set_id(packet: &mut [u8], number: u64) {
     let topic = split_varint(&packet[1..]).and_then(|(_, body)| split_u16(body));
     let (topic_len, rest) = topic.expect("a template is a PUBLISH");
@@ -325,6 +332,7 @@ pub(super) fn set_id(packet: &mut [u8], number: u64) {
     packet[at..at + 2].copy_from_slice(&id_of(number).to_be_bytes());
 }
 
+/// The packet id of the message with this number, counted from 0. Ids cycle through 1 to 65535.
 pub(super) fn id_of(number: u64) -> u16 {
     (number % u64::from(u16::MAX)) as u16 + 1
 }

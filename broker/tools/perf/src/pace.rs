@@ -1,6 +1,7 @@
 //! Rate limiting: spreads messages evenly over time.
 
-/// The longest delay that a publisher makes up for by exceeding its rate.
+/// How far a publisher may fall behind its schedule and still catch up, by exceeding its rate for a
+/// while.
 const CATCH_UP_NS: u64 = 1_000_000_000;
 
 /// A rate limiter. Times are nanoseconds on any monotonic clock.

@@ -2,7 +2,8 @@
 
 use warren_host::process::Task;
 
-/// Seconds of user and system time so far.
+/// The CPU time, user plus system, that the load generator and the watched processes have used, in
+/// seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Cpu {
     /// The load generator's own CPU seconds; `None` if the system does not tell.

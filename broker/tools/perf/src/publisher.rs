@@ -1,4 +1,7 @@
 //! One connection that publishes.
+//!
+//! A *template* is a publish that is encoded once, and copied for each message. The *window* tracks
+//! the unconfirmed messages, and limits their number.
 
 use std::time::Duration;
 
@@ -23,7 +26,8 @@ const BATCH_LEN: usize = 64 * 1024;
 /// A connection that publishes as fast as its rate, its window and the server allow.
 pub(super) struct Publisher {
     connection: Connection,
-    /// One pre-encoded publish per queue or routing key, used in turn; not empty.
+    /// One pre-encoded publish for each queue or routing key. They are used round-robin. Never
+    /// empty.
     templates: Vec<Template>,
     sender: Sender,
     /// The sequence number of the first message.
@@ -70,7 +74,7 @@ impl Sender {
         Ok((connection, templates, Self::Amqp10(sender)))
     }
 
-    /// How many messages the server allows now.
+    /// How many more messages the protocol's flow control allows the publisher to send now.
     pub(super) fn room(&self, connection: &Connection) -> u64 {
         match self {
             Self::Amqp091 if !connection.is_flowing => 0,
@@ -243,7 +247,8 @@ impl Publisher {
         self.window.as_ref().map_or(0, Window::unconfirmed)
     }
 
-    /// How many messages the server and the window allow now.
+    /// How many more messages may be sent now, under both the server's flow control and the limit
+    /// on unconfirmed messages.
     fn room(&self) -> u64 {
         let credit = self.sender.room(&self.connection);
         self.window
@@ -251,11 +256,13 @@ impl Publisher {
             .map_or(credit, |window| credit.min(window.room() as u64))
     }
 
-    /// Appends a batch of at most `due` messages, and returns their number.
+    /// Appends a batch of at most `due` messages with the timestamp `now` to the output, and
+    /// returns their number.
     fn write(&mut self, due: u64, now: u64) -> u64 {
         let out = &mut self.connection.socket.output;
 
-        // The stream protocol has a whole batch in one frame, whose head is filled in afterwards.
+        // The stream protocol puts a whole batch into one frame. Reserve room for the frame's head,
+        // which is filled in afterwards.
         let is_stream = matches!(self.sender, Sender::Stream(_));
         let batch_start = out.len();
         if is_stream {

@@ -26,8 +26,8 @@ pub struct Report {
     /// Messages still unconfirmed after the final wait.
     pub unconfirmed: u64,
     pub redelivered: u64,
-    /// MQTT: the deliveries of the whole run that were due and never came, or only with the DUP
-    /// flag.
+    /// Only with MQTT: the number of expected deliveries that never came, or came only with the DUP
+    /// flag, during the whole run.
     pub lost: u64,
     /// MQTT: how often a subscriber lost its connection during the whole run.
     pub disconnects: u64,
@@ -39,7 +39,7 @@ pub struct Report {
     pub cpu_s: Option<f64>,
     /// `cpu_s` per message published or consumed, in microseconds.
     pub cpu_us_per_message: Option<f64>,
-    /// The CPU time of the watched processes.
+    /// The CPU time of the processes that `--watch` names.
     pub watched_cpu_s: Option<f64>,
     /// `watched_cpu_s` per message published (or consumed, if none was published), in microseconds.
     pub watched_cpu_us_per_message: Option<f64>,
@@ -91,6 +91,8 @@ impl Setup {
     }
 }
 
+/// A number of messages, the time in which they were counted, and the resulting messages per
+/// second.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub struct Rate {
     pub count: u64,
@@ -120,6 +122,7 @@ pub(super) struct Span {
 }
 
 impl Span {
+    /// The rate during this interval of the counter that `total` selects.
     pub(super) fn rate(&self, total: impl Fn(&Totals) -> Total) -> Rate {
         let to = total(&self.to);
         let end = if self.is_open_ended {
@@ -208,7 +211,7 @@ pub(super) fn grouped(number: u64) -> String {
     text
 }
 
-/// Microseconds as milliseconds, to about three digits.
+/// Formats a time in microseconds as milliseconds, with about three significant digits.
 pub(super) fn ms(us: u64) -> String {
     let ms = us as f64 / 1000.0;
     let digits = match us {

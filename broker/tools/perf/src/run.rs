@@ -1,5 +1,8 @@
 //! Drives one load test: connects, declares the queues, runs publishers and consumers, and builds
 //! the report.
+//!
+//! The *control* connection is the AMQP 0-9-1 connection that declares and deletes the queues. A
+//! run has *stalled* if no counter has changed for `--stall` seconds while it waits for something.
 
 use std::time::Duration;
 
@@ -17,14 +20,16 @@ use crate::{Error, Options, consumer::Consumer, process::Cpu, publisher::Publish
 /// How often a run checks whether it is finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A drain ends when nothing has been delivered for this long and the queues report no ready
-/// messages.
+/// A run with `--drain` ends when nothing has been delivered for this long and the queues report no
+/// ready messages.
 const DRAINED_AFTER_NS: u64 = 1_000_000_000;
 
-/// The messages that MQTT subscribers still miss count as lost when nothing has been delivered for
-/// this long.
+/// When nothing has been delivered for this long, the messages that MQTT subscribers have not
+/// received yet count as lost.
 const LOST_AFTER_NS: u64 = 3_000_000_000;
 
+/// Runs one load test: prepares the queues, or with MQTT the sessions, measures, and cleans up if
+/// `--delete` is set.
 pub(crate) async fn run(options: &Options) -> Result<Report, Error> {
     if options.is_mqtt() {
         mqtt::delete_sessions(options, &options.uri[0]).await?;
@@ -53,6 +58,7 @@ pub(crate) async fn run(options: &Options) -> Result<Report, Error> {
     Ok(report)
 }
 
+/// One running load test, with the tasks of its publishers and consumers and their counters.
 struct Benchmark<'a> {
     options: &'a Options,
     /// The number of messages in the queues before the run.
@@ -63,7 +69,8 @@ struct Benchmark<'a> {
     progress: Progress,
 }
 
-/// The time, totals and CPU time at the start or the end of the measurement.
+/// A snapshot of the time, the message counters and the CPU time, taken at the start or the end of
+/// the measurement.
 struct Reading {
     ns: u64,
     totals: Totals,
@@ -85,7 +92,9 @@ impl<'a> Benchmark<'a> {
         }
     }
 
-    /// `control` has declared the queues. MQTT needs none.
+    /// Starts the publishers and consumers, measures, stops them, and returns the report. `control`
+    /// is the connection that has declared the queues; it is `None` with MQTT, which needs no
+    /// queues.
     async fn perform(&mut self, mut control: Option<&mut Connection>) -> Result<Report, Error> {
         let options = self.options;
         let mut from = self.begin();
@@ -126,6 +135,7 @@ impl<'a> Benchmark<'a> {
             Some("the last confirms"),
         )
         .await?;
+        // Give MQTT subscribers time to receive the messages that are still missing.
         let stopped_ns = now_ns();
         while self.missing() > 0
             && now_ns() < Totals::sum(&self.meters).consumed.last_ns.max(stopped_ns) + LOST_AFTER_NS
@@ -142,8 +152,8 @@ impl<'a> Benchmark<'a> {
         Ok(self.report(&from, to, server))
     }
 
-    /// The deliveries that MQTT subscribers still miss. With AMQP, what is not consumed stays in
-    /// the queues.
+    /// The number of deliveries that MQTT subscribers should get but have not received yet. Always
+    /// 0 with other protocols, where unconsumed messages stay in the queues.
     fn missing(&self) -> u64 {
         let Totals {
             published,
@@ -160,7 +170,8 @@ impl<'a> Benchmark<'a> {
         due.saturating_sub(consumed.count - redelivered.count)
     }
 
-    /// Starts to record latencies, or starts again.
+    /// Starts the measurement, or restarts it after the warm-up: from now on, the latencies of new
+    /// messages are recorded. Returns the counters at this moment.
     fn begin(&self) -> Reading {
         let from = self.reading();
         for mut metrics in self.meters.iter().map(Meter::lock) {
@@ -182,14 +193,15 @@ impl<'a> Benchmark<'a> {
         }
     }
 
+    /// Creates the counters for one more connection, and includes them in the run's totals.
     fn meter(&mut self) -> Meter {
         let meter = Meter::default();
         self.meters.push(meter.clone());
         meter
     }
 
-    /// Returns the senders of the consumers' stop signals, when the server has accepted all
-    /// consumers.
+    /// Starts all consumers, and waits until the server has accepted them. Returns the senders of
+    /// their stop signals.
     async fn start_consumers(&mut self) -> Result<Vec<oneshot::Sender<()>>, Error> {
         let options = self.options;
         let mut stops = Vec::new();
@@ -197,7 +209,8 @@ impl<'a> Benchmark<'a> {
         for index in 0..options.consumers {
             let (stop_tx, stop) = oneshot::channel();
             let (ready_tx, ready_rx) = oneshot::channel();
-            // A call counts once, when its reply arrives.
+            // With `--calls`, a request and its reply count as one message. So the deliveries to
+            // consumer 0, which answers the requests, are not counted.
             let meter = if options.calls && index == 0 {
                 Meter::default()
             } else {
@@ -235,8 +248,9 @@ impl<'a> Benchmark<'a> {
         Ok(stops)
     }
 
-    /// Lets the tasks run for this `time`, or until no more than `left` of them run. See
-    /// [`Benchmark::tick`] for `waiting`.
+    /// Lets the publisher and consumer tasks run for `time`, or until at most `left` tasks are
+    /// still running. Prints the progress each second, and fails if a task fails. `waiting` enables
+    /// stall detection: see [`Benchmark::tick`].
     async fn watch(
         &mut self,
         time: Duration,
@@ -306,6 +320,8 @@ impl<'a> Benchmark<'a> {
         Ok(())
     }
 
+    /// Builds the error for a stalled run, from what it is `waiting` for and the message counts so
+    /// far.
     fn stalled(&self, waiting: &str) -> Error {
         let Totals {
             published,
@@ -323,7 +339,8 @@ impl<'a> Benchmark<'a> {
         }
     }
 
-    /// The latencies of confirms and of deliveries.
+    /// Merges the latencies of all connections. Returns the summary for confirms, and then that for
+    /// deliveries.
     fn latencies(&self) -> [Option<Summary>; 2] {
         let mut confirm = Latencies::default();
         let mut deliver = Latencies::default();
@@ -334,7 +351,9 @@ impl<'a> Benchmark<'a> {
         [confirm.summary(), deliver.summary()]
     }
 
-    /// Without `to`, the measurement was open-ended, and ends now.
+    /// Builds the report for the measurement between the readings `from` and `to`. If `to` is
+    /// `None`, the run had no fixed duration: it ends now, and each rate is computed up to its last
+    /// message.
     fn report(&self, from: &Reading, to: Option<Reading>, server: String) -> Report {
         let is_open_ended = to.is_none();
         let to = to.unwrap_or_else(|| self.reading());
@@ -380,7 +399,7 @@ impl<'a> Benchmark<'a> {
     }
 }
 
-/// Returns `None` if Ctrl-C has ended `work` early.
+/// Awaits `work`, unless Ctrl-C is pressed first. Returns `None` in that case.
 async fn until_interrupted(
     work: impl Future<Output = Result<(), Error>>,
 ) -> Result<Option<()>, Error> {
@@ -415,6 +434,8 @@ impl Progress {
         }
     }
 
+    /// Prints the progress line, unless `--quiet` is set: the rates since the last line, and the
+    /// median latencies.
     fn line(&mut self, totals: &Totals, options: &Options, latencies: [Option<Summary>; 2]) {
         let now = Instant::now();
         let seconds = (now - self.at).as_secs_f64();

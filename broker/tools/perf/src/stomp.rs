@@ -1,5 +1,5 @@
-//! Publishers and consumers that speak STOMP 1.2, with RabbitMQ's destinations. A receipt is a
-//! message's confirm.
+//! Publishers and consumers that speak STOMP 1.2, with RabbitMQ's destinations. The RECEIPT for a
+//! SEND serves as the message's confirm.
 
 use std::time::Duration;
 
@@ -13,16 +13,18 @@ use crate::check::{CALL_TIMEOUT, SILENCE_MAX};
 use crate::template::{Template, filler};
 use crate::{Error, Options, connection::connect, unexpected, uri::Uri};
 
-/// A SEND begins with this, and then has its number in 16 hexadecimal digits.
+/// The text with which a SEND begins if confirms are on. The message's number follows as the
+/// receipt id, in 16 hexadecimal digits.
 const BEFORE_RECEIPT: &str = "SEND\nreceipt:";
 
 #[derive(Default)]
 pub(super) struct Client {
     decoder: Decoder,
     input: BytesMut,
-    /// The number of messages so far; `None` if they have no receipts.
+    /// The number of messages sent so far; `None` if they ask for no receipts.
     sent: Option<u64>,
-    /// For each subscription, its last message if that is not acknowledged.
+    /// For each subscription, the last MESSAGE frame that it has received, unless that is
+    /// acknowledged already.
     unacked: Vec<Option<Frame>>,
 }
 
@@ -30,6 +32,7 @@ fn put(socket: &mut Socket, head: Head) {
     head.put(Bytes::new(), &mut socket.output, |_, _| {});
 }
 
+/// Encodes the SEND for this routing key, which is then copied for each message.
 fn template(options: &Options, key: &str) -> Template {
     let mut head = Head::new("SEND");
     let mut frame = BytesMut::new();
@@ -63,7 +66,8 @@ impl Client {
             },
         )
         .await?;
-        // The clients of a check give a silent node up.
+        // With `--check`, a client asks for heart-beats, so that it notices a silent node and can
+        // fail over.
         let Uri {
             user,
             password,
@@ -137,7 +141,8 @@ impl Client {
         ))
     }
 
-    /// Gives the copy of a template the next number.
+    /// Writes the next message number as the receipt id into `frame`, a SEND that was just copied
+    /// from its template. Does nothing if receipts are off.
     pub(super) fn number(&mut self, frame: &mut [u8]) {
         let Some(sent) = &mut self.sent else { return };
         *sent += 1;
@@ -150,7 +155,7 @@ impl Client {
         }
     }
 
-    /// Tells `confirm` the number of each message whose receipt has come.
+    /// Calls `confirm` with the number of each message whose RECEIPT the socket has read.
     pub(super) fn read(
         &mut self,
         socket: &mut Socket,
@@ -168,7 +173,8 @@ impl Client {
         Ok(())
     }
 
-    /// Passes the next message's body to `on_body`, and returns whether it is a redelivery.
+    /// Passes the next message's body to `on_body`, and returns whether it is a redelivery. `None`
+    /// if no complete frame has arrived.
     pub(super) fn next_delivery(
         &mut self,
         socket: &mut Socket,
@@ -187,7 +193,7 @@ impl Client {
         Ok(Some(frame.header("redelivered") == Some("true")))
     }
 
-    /// Acknowledges all messages so far.
+    /// Acknowledges all messages received so far, with one cumulative ACK for each subscription.
     pub(super) fn acknowledge(&mut self, socket: &mut Socket) {
         for message in self.unacked.iter_mut().filter_map(Option::take) {
             message
@@ -209,7 +215,8 @@ impl Client {
         .await
     }
 
-    /// Writes pending output, and skips frames until one `is_answer`.
+    /// Writes pending output, and reads frames until `is_answer` accepts one. Skips the other
+    /// frames. Fails after the connection's `call_timeout`.
     async fn wait(
         &mut self,
         connection: &mut Connection,

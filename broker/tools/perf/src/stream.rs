@@ -1,5 +1,6 @@
-//! Publishers and consumers that speak the stream protocol. A Publish frame has all messages of one
-//! write.
+//! Publishers and consumers that speak the stream protocol. All messages of one write batch go into
+//! a single Publish frame. An *entry* is one message in that frame, and a *chunk* is the messages
+//! of one Deliver frame.
 
 use bytes::BytesMut;
 use tokio::time::timeout;
@@ -11,19 +12,21 @@ use warren_stream::codec::{Code, Reader, Writer, key};
 use crate::template::{Template, filler};
 use crate::{Error, Options, connection::connect, unexpected, uri::Uri};
 
-/// The frame size and the credit that most clients have.
+/// The frame size limit that most clients use.
 const FRAME_MAX: u32 = 1 << 20;
+/// The initial credit in chunks that most clients use.
 const CREDIT: u16 = 10;
-/// The length of Publish without its entries.
+/// The length of a Publish frame without its entries.
 pub(super) const HEAD_LEN: usize = 13;
 
 #[derive(Default)]
 pub(super) struct Client {
     input: BytesMut,
-    /// The number of messages so far, and whether their confirms are wanted.
+    /// The number of messages sent so far, which is also the last publishing id.
     sent: u64,
+    /// Whether the publisher tracks confirms. Otherwise they are read and ignored.
     has_window: bool,
-    /// What is left of the latest chunk.
+    /// The messages of the latest Deliver frame that are not consumed yet.
     chunk: Chunk,
 }
 
@@ -33,7 +36,7 @@ impl Client {
         let mut client = Self::default();
         let mut frames = BytesMut::new();
         client::log_in(&mut frames, &uri.user, &uri.password);
-        // RabbitMQ takes them only one by one.
+        // RabbitMQ accepts the login frames only one by one, so each answer is awaited.
         for answer in [key::PEER_PROPERTIES, key::SASL_HANDSHAKE, key::TUNE] {
             let len = 4 + Reader(&frames).u32()? as usize;
             connection
@@ -47,7 +50,8 @@ impl Client {
         Ok((connection, client))
     }
 
-    /// Connects, and encodes an entry with its publishing id.
+    /// Connects, and declares a publisher on `stream`. Also returns the template for its messages:
+    /// one encoded entry, preceded by room for its publishing id.
     pub(super) async fn sender(
         uri: &Uri,
         options: &Options,
@@ -96,13 +100,14 @@ impl Client {
         Ok((connection, client))
     }
 
-    /// Gives the copy of a template the next number.
+    /// Writes the next publishing id into `entry`, which was just copied from the template.
     pub(super) fn number(&mut self, entry: &mut [u8]) {
         self.sent += 1;
         entry[..8].copy_from_slice(&self.sent.to_be_bytes());
     }
 
-    /// Makes a frame of `count` entries behind [`HEAD_LEN`] bytes.
+    /// Completes a Publish frame by writing its head into the first [`HEAD_LEN`] bytes of `frame`.
+    /// The rest of `frame` holds `count` entries.
     pub(super) fn enclose(frame: &mut [u8], count: u64) {
         let mut head = BytesMut::new();
         Writer::new(&mut head, key::PUBLISH, 1)
@@ -112,7 +117,8 @@ impl Client {
         frame[..HEAD_LEN].copy_from_slice(&head);
     }
 
-    /// Tells `confirm` the number of each message whose outcome has come.
+    /// Calls `confirm` with the publishing id of each message that the socket has read a confirm or
+    /// an error for, and with whether the message was accepted.
     pub(super) fn read(
         &mut self,
         socket: &mut Socket,
@@ -157,7 +163,8 @@ impl Client {
         self.wait(connection, key::CLOSE).await
     }
 
-    /// Writes pending output, and skips frames until Tune or the response with this key.
+    /// Writes pending output, and skips frames until the response with the key `wanted` arrives, or
+    /// Tune if `wanted` is its key.
     async fn wait(&mut self, connection: &mut Connection, wanted: u16) -> Result<(), Error> {
         let Connection {
             socket,
@@ -179,7 +186,8 @@ impl Client {
             .map_err(|_| socket.silent(*call_timeout))?
     }
 
-    /// The next frame, if all of it has been read. Fails if that is a refusal or an end.
+    /// The next frame, if all of it has been read. Fails if the frame is an error response, a
+    /// Close, or the notice that the stream is no longer available.
     fn next(&mut self, socket: &mut Socket) -> Result<Option<Incoming>, Error> {
         self.input
             .extend_from_slice(socket.take(socket.unparsed().len()).unwrap_or_default());

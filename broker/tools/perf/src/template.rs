@@ -1,5 +1,5 @@
-//! The messages that are published: each is encoded once, and its body starts with a timestamp and
-//! a sequence number.
+//! The messages that are published. Each is encoded once, as a *template*, and then copied for
+//! every publish. Its body starts with a timestamp and a sequence number.
 
 use bytes::BytesMut;
 use warren_client::CHANNEL;
@@ -8,7 +8,7 @@ use warren_codec::amqp091::{Method, Properties, ShortStr, Table, Value, put_cont
 
 use super::options::{Options, STAMP_LEN};
 
-/// The header for `--keys`. Its value is a number of 32 bits.
+/// The name of the message header that `--keys` adds. Its value is a 32-bit number.
 pub(super) const KEY: &str = "key";
 
 /// The publish timestamp at the start of a message body.
@@ -16,7 +16,8 @@ pub(super) fn stamp_of(body: &[u8]) -> Option<u64> {
     u64_of(body.get(..STAMP_LEN)?).map(|(stamp, _)| stamp)
 }
 
-/// The bits of a sequence number from this one up are the index of its publisher.
+/// The bit position at which a message's sequence number holds the index of its publisher. The
+/// lower bits count that publisher's messages.
 pub(super) const PUBLISHER_BIT: u32 = 40;
 
 /// The publish timestamp of a message, and the index of its publisher.
@@ -25,16 +26,16 @@ pub(super) fn origin_of(body: &[u8]) -> Option<(u64, usize)> {
     Some((stamp, (u64_of(rest)?.0 >> PUBLISHER_BIT) as usize))
 }
 
-/// The two numbers that [`Template::put`] wrote into a body. `None` if the rest of the body is not
-/// that of `filler`.
+/// Reads the timestamp and the sequence number that [`Template::put`] wrote into a body. `None` if
+/// the rest of the body differs from `filler`, which means that the body is damaged.
 pub(super) fn numbers_of(body: &[u8], filler: &[u8]) -> Option<(u64, u64)> {
     let (stamp, rest) = u64_of(body)?;
     let (number, rest) = u64_of(rest)?;
     (rest == filler.get(STAMP_LEN..)?).then_some((stamp, number))
 }
 
-/// A body without its timestamp and sequence number. The bytes vary, so that compression does not
-/// shrink it.
+/// Generates `size` bytes of body content, whose start is later overwritten with the timestamp and
+/// the sequence number. The bytes vary, so that compression does not shrink the body.
 pub(super) fn filler(size: usize) -> Vec<u8> {
     (0..size as u64)
         .map(|at| (at.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8)
@@ -46,18 +47,20 @@ fn u64_of(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((u64::from_be_bytes(*first), rest))
 }
 
-/// A pre-encoded publish with its content. Only its key, and the timestamp and the sequence number
-/// in its body change.
+/// A pre-encoded publish with its content. Its copies differ only in the header `key`, and in the
+/// timestamp and the sequence number in the body.
 pub(super) struct Template {
     bytes: Box<[u8]>,
     /// The body's offset in the encoded publish; `None` if the body is too short for a timestamp
     /// and a sequence number.
     stamp_at: Option<usize>,
-    /// The key's offset, and the number of keys.
+    /// With `--keys`: the offset of the value of the header `key` in the encoded publish, and the
+    /// number of distinct keys.
     keys: Option<(usize, u32)>,
 }
 
 impl Template {
+    /// Encodes an AMQP 0-9-1 publish with this routing key: its method, header and body frames.
     pub(super) fn new(options: &Options, routing_key: ShortStr, frame_max: u32) -> Self {
         let mut bytes = BytesMut::new();
         let exchange = options.exchange_name();
@@ -82,7 +85,7 @@ impl Template {
             ..Properties::default()
         }
         .to_bytes();
-        // The header frame comes first, and the body frame's overhead without its end octet.
+        // The body starts after the method frame, the header frame, and the head of the body frame.
         let body_at = bytes.len() + (FRAME_OVERHEAD + 12 + properties.len()) + (FRAME_OVERHEAD - 1);
         put_content(
             &mut bytes,
@@ -91,7 +94,8 @@ impl Template {
             &filler(options.size).into(),
             frame_max,
         );
-        // Only the delivery mode and the end octet follow the key in its frame.
+        // In the header frame, only the delivery mode and the frame's end octet follow the value of
+        // the header `key`.
         let key_at = body_at - (FRAME_OVERHEAD - 1) - 2 - size_of::<u32>();
         Self {
             keys: options.keys.map(|keys| (key_at, keys)),
@@ -99,7 +103,8 @@ impl Template {
         }
     }
 
-    /// A template of these frames, in which a body of `size` bytes starts at `body_at`.
+    /// Creates a template from encoded `frames`, in which a body of `size` bytes starts at the
+    /// offset `body_at`.
     pub(super) fn of(frames: &[u8], body_at: usize, size: usize) -> Self {
         Self {
             bytes: frames.into(),
@@ -108,7 +113,9 @@ impl Template {
         }
     }
 
-    /// Appends a copy, and returns it.
+    /// Appends a copy of the publish to `out`, with the timestamp `stamp` and the sequence number
+    /// `number` in its body. Returns the appended bytes, so that the caller can patch in a
+    /// protocol's id.
     pub(super) fn put<'a>(&self, out: &'a mut BytesMut, stamp: u64, number: u64) -> &'a mut [u8] {
         let start = out.len();
         out.extend_from_slice(&self.bytes);

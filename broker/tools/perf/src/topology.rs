@@ -1,4 +1,4 @@
-//! The exchange, queues and bindings of a run.
+//! Declares and deletes the exchange, queues and bindings of a load test.
 
 use warren_client::{Connection, Result, methods};
 use warren_codec::amqp091::{Method, ShortStr, Table};
@@ -26,6 +26,8 @@ pub(super) async fn declare(control: &mut Connection, options: &Options) -> Resu
             .await?;
     }
     let waiting = declare_queues(control, options, options.drain).await?;
+    // With `--dead-letters`, publishers use extra queues with a length limit of 0, which
+    // dead-letter every message to the consumers' queues.
     for queue in (0..options.queues).filter(|_| options.dead_letters) {
         let mut arguments = arguments(options);
         arguments.insert("x-max-length", 0_i64);
@@ -47,7 +49,7 @@ pub(super) async fn declare(control: &mut Connection, options: &Options) -> Resu
         let key = options
             .topic_bindings
             .map(|_| format!("perf.{index}.{}", ["event", "*", "#"][index as usize % 3]));
-        // That of a hash exchange is a weight.
+        // The binding key of a consistent hash exchange is a weight.
         let key = key.or_else(|| options.hashed.then(|| "100".to_owned()));
         let queue = options.queue_name(index % options.queues);
         methods::queue_binding(&queue, &exchange, ShortStr::cut(&key.unwrap_or_default()))
@@ -69,7 +71,8 @@ pub(super) async fn declare(control: &mut Connection, options: &Options) -> Resu
     Ok(waiting)
 }
 
-/// Declares the queues and returns their total number of ready messages.
+/// Declares the run's queues, or with `passive` only inspects them. Returns their total number of
+/// ready messages.
 pub(super) async fn declare_queues(
     control: &mut Connection,
     options: &Options,
@@ -83,6 +86,7 @@ pub(super) async fn declare_queues(
     Ok(waiting)
 }
 
+/// The arguments with which the run's queues are declared.
 fn arguments(options: &Options) -> Table {
     let arguments = [
         options
@@ -116,7 +120,7 @@ pub(super) fn consume(options: &Options, queue: u32) -> Method {
     )
 }
 
-/// The routing keys that publisher `index` uses in turn.
+/// The routing keys that publisher number `index` cycles through.
 pub(super) fn routing_keys(options: &Options, index: u32) -> Vec<ShortStr> {
     let Some(bindings) = options.topic_bindings.map(u64::from) else {
         let queues = options.queues_of(index, options.publishers);

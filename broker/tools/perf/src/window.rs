@@ -2,12 +2,13 @@
 
 use std::collections::VecDeque;
 
-/// Stands in the window in place of the timestamp of a message that was confirmed while an earlier
-/// one is still unconfirmed.
+/// The value that replaces a message's timestamp in the window once the message is confirmed, while
+/// an earlier one is still unconfirmed.
 const SETTLED: u64 = 0;
 
-/// The timestamps of sent messages, starting at the oldest unconfirmed one. Tags count from 1, as
-/// on a channel.
+/// Tracks a publisher's unconfirmed messages, and limits their number. It holds the timestamps of
+/// the sent messages, from the oldest unconfirmed one on. Messages are identified by tags that
+/// count from 1, like the confirms on an AMQP channel.
 #[derive(Debug)]
 pub(super) struct Window {
     unconfirmed_max: usize,
@@ -49,13 +50,14 @@ impl Window {
 
     /// Records `count` messages sent at the time `stamp`.
     pub(super) fn on_sent(&mut self, count: usize, stamp: u64) {
-        // A timestamp of 0 would pass for `SETTLED`.
+        // A timestamp of 0 would be mistaken for `SETTLED`.
         self.stamps.extend(std::iter::repeat_n(stamp.max(1), count));
         self.unconfirmed += count;
     }
 
-    /// Handles an ack or nack. Calls `on_settled` with the timestamp of every message that it newly
-    /// covers, and returns their count.
+    /// Handles an ack or nack for `tag`, which with `multiple` covers all earlier tags too. Calls
+    /// `on_settled` with the timestamp of each covered message that was still unconfirmed, and
+    /// returns the number of those messages.
     pub(super) fn settle(
         &mut self,
         tag: u64,

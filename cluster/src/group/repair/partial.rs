@@ -1,13 +1,14 @@
-//! An entry of which some parts are lost in every copy. It takes the place of the damaged one, as
-//! an internal entry.
+//! A *partial entry*: the internal entry that replaces a damaged one of which some parts are lost
+//! in every copy. The lost byte ranges are its *holes*.
 //!
 //! ```text
 //! payload = 03 version:u16 count:u32 (start:u32 end:u32)*count original      little-endian
 //! ```
 //!
-//! `original` is the machine's payload, whose bodies may be wrong within the listed holes. Replicas
-//! that apply such an entry must all have the same one, so only one of them makes it. One that had
-//! applied the whole entry only reads from it.
+//! `original` is the state machine's payload, whose message bodies may be wrong within the listed
+//! holes. Replicas that apply a partial entry must all have the same one, so only one of them
+//! builds it. A replica that had already applied the undamaged entry only reads messages from the
+//! partial one.
 
 use std::ops::Range;
 
@@ -20,14 +21,14 @@ use crate::log::remains::Remains;
 /// The first byte of the payload of a partial entry.
 const PARTIAL_TAG: u8 = 3;
 
-/// What a normal entry gives to the machine. For a partial entry, these are the version and the
-/// payload of the damaged entry that it has replaced.
+/// The decoded data of a normal log entry, as the state machine gets it. For a partial entry, which
+/// replaces a damaged one, these are the version and the payload of the damaged entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::group) struct Content<'a> {
     pub(in crate::group) version: u16,
     pub(in crate::group) time_ms: u64,
     pub(in crate::group) payload: &'a [u8],
-    /// The ranges of `payload` in which the bodies are lost.
+    /// The byte ranges of `payload` in which message bodies are lost. Empty for an intact entry.
     pub(in crate::group) holes: Vec<Range<usize>>,
 }
 
@@ -73,8 +74,8 @@ pub(super) fn is_partial(entry: &LogEntry) -> bool {
     Content::decode(&entry.data).is_some_and(|content| !content.holes.is_empty())
 }
 
-/// Builds the partial entry that replaces a damaged entry, from its `remains`. The damaged entry
-/// may be a partial one itself.
+/// Builds the entry that replaces a damaged one: it has the intact parts (`remains`), and lists the
+/// lost byte ranges. The damaged entry may be such a partial entry itself.
 ///
 /// Returns `None` if the entry is not for the machine, or if the damage is not all in its payload.
 pub(super) fn from_remains(remains: &Remains) -> Option<LogEntry> {

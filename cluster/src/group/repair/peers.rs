@@ -1,11 +1,14 @@
-//! The questions that replicas ask each other outside of Raft, and the answers.
+//! The requests that replicas send each other outside of Raft, and the answers. A request asks for
+//! copies of entries or for a snapshot chunk, and every answer has a summary of the peer's log. A
+//! *survey* is a request for only those summaries. The *remains* of a damaged entry are its intact
+//! parts.
 //!
-//! They serve a repair, a replica that would [discard](crate::group::discard) its log, and a group
-//! in which a majority has a [salvaged](crate::group::salvage) log. Such a group can elect no
-//! leader that would readmit them. Once *all* voters have answered, the replica with the most
-//! up-to-date of the logs that have no vote takes its vote back, then the next one, until they are
-//! a majority. An election needs all of these, so its winner has every committed entry that is
-//! left.
+//! The requests serve a repair, a replica that would [discard](crate::group::discard) its log, and
+//! a group in which a majority has a [salvaged](crate::group::salvage) log. Salvaged replicas have
+//! no vote, so such a group can elect no leader that would give them their votes back. Once *all*
+//! voters have answered, the replica with the most up-to-date of the logs that have no vote takes
+//! its vote back, then the next one, until the voting replicas are a majority. An election needs
+//! all of these, so its winner has every committed entry that is left.
 
 use std::collections::BTreeMap;
 
@@ -23,19 +26,21 @@ use crate::log::remains::Remains;
 use crate::log::{self, LogEntry};
 use crate::machine::Machine;
 
-/// The number of low bits of a nonce that count within one incarnation.
+/// The number of low bits of a repair request's nonce that count the requests. The bits above them
+/// hold the node's incarnation.
 const NONCE_COUNTER_BITS: u32 = 20;
 
-/// The questions that peers have asked this replica, and the answers that they have given to it.
+/// The repair requests that peers have sent this replica, and the peers' answers to its own
+/// requests.
 #[derive(Debug, Default)]
 pub(in crate::group) struct PeerQueries {
     /// Nodes that are asked besides the known members, which may be old.
     other_nodes: Vec<NodeId>,
-    /// The number in this replica's present questions. An answer with another one is stale.
+    /// The nonce in this replica's current requests. An answer with another nonce is stale.
     pub(in crate::group) nonce: u64,
     /// Each peer's latest answer.
     pub(super) answers: BTreeMap<NodeId, RepairAnswer>,
-    /// Each peer's latest question, until a poll answers it.
+    /// Each peer's latest repair request, until a poll answers it.
     requests: BTreeMap<NodeId, RepairRequest>,
     /// The snapshot that peers are fetching from this replica.
     served_snapshot: Option<Box<ServedSnapshot>>,
@@ -51,8 +56,8 @@ struct ServedSnapshot {
     log: LogSummary,
 }
 
-/// The nonce from which the replicas of this `incarnation` count, so that they take no answer to an
-/// earlier incarnation for their own.
+/// The first nonce for repair requests in the run of the node with this `incarnation`. Each run has
+/// its own range, so a late answer to an earlier run is never accepted.
 pub(in crate::group) fn first_nonce(incarnation: u64) -> u64 {
     incarnation << NONCE_COUNTER_BITS
 }
@@ -137,8 +142,8 @@ impl PeerQueries {
     }
 }
 
-/// Converts a peer's copy of an entry, in which `holes` are damaged. Returns `None` if it is not
-/// the `wanted` entry, or is of an unknown kind.
+/// Decodes the copy of an entry that a peer has sent for a repair. `holes` are its damaged byte
+/// ranges. Returns `None` if it is not the `wanted` entry, or is of an unknown kind.
 fn decode_copy(
     entry: &wire::LogEntry,
     holes: &[wire::BodyPosition],
@@ -160,7 +165,8 @@ fn decode_copy(
     Some(Remains { entry, holes })
 }
 
-/// Converts what is intact of the damaged entry at `index` for an answer.
+/// Encodes the intact parts of the damaged entry at `index` as the protobuf message that answers a
+/// peer's repair request.
 fn encode_remains(index: u64, remains: Remains) -> wire::EntryRemains {
     let holes = remains.holes.into_iter();
     wire::EntryRemains {
@@ -176,7 +182,8 @@ impl<M: Machine> GroupCore<M> {
         self.peer_queries.other_nodes = nodes;
     }
 
-    /// Drops the peers' answers, including those that are still on their way.
+    /// Drops the peers' answers to this replica's repair requests. Changes the nonce, so that
+    /// answers that are still on their way are ignored too.
     pub(in crate::group) fn forget_answers(&mut self) {
         let queries = &mut self.peer_queries;
         queries.answers.clear();
@@ -207,7 +214,7 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Encodes a question or an answer, with this replica's recovery epoch.
+    /// Encodes a repair request or its answer, with this replica's recovery epoch.
     fn encode_repair_message(&self, kind: Kind) -> Bytes {
         codec::encode_repair(&RepairMessage {
             recovery_epoch: self.recovery_epoch(),
@@ -215,7 +222,8 @@ impl<M: Machine> GroupCore<M> {
         })
     }
 
-    /// Keeps a peer's question for the next poll to answer, or records a peer's answer.
+    /// Queues a peer's repair request for the next poll to answer, or records a peer's answer to
+    /// this replica's request.
     pub(in crate::group) fn receive_repair(&mut self, message: RepairMessage) {
         // A forced recovery can give an index and a term to a second entry, so copies from another
         // epoch are of no use.
@@ -225,7 +233,7 @@ impl<M: Machine> GroupCore<M> {
 
         match message.kind {
             Some(Kind::Request(request)) => {
-                // A replica that asks such questions does not lead.
+                // A replica that sends repair requests is not the leader.
                 if self.leader() == Some(request.from) && request.from != self.node {
                     self.forget_leader();
                 }
@@ -239,7 +247,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Sends this replica's survey if one is due, and answers the peers' questions.
+    /// Asks all peers for the summaries of their logs if that is due, and answers the peers' repair
+    /// requests.
     pub(super) fn poll_peer_queries(
         &mut self,
         out: &mut Vec<Effect<M::Effect>>,
@@ -389,8 +398,9 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Makes a salvaged replica survey its peers' logs every [`RETRY_TICKS`]. `ticks` is the number
-    /// of ticks that it has spent in the log-loss state.
+    /// Makes a replica whose log was salvaged from an old or damaged store ask its peers for
+    /// summaries of their logs, every [`RETRY_TICKS`]. `ticks` is the number of ticks that it has
+    /// spent in the log-loss state.
     pub(in crate::group) fn tick_survey(&mut self, ticks: u64) {
         if self.state().is_salvaged && ticks.is_multiple_of(RETRY_TICKS) {
             self.forget_answers();
@@ -398,8 +408,9 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Ends the log-loss state if this is the next salvaged replica that the group needs for a
-    /// majority. The module's documentation says why that is safe.
+    /// Lets this replica, whose log was salvaged from an old or damaged store, vote again if the
+    /// group has no majority otherwise and its log is the best of those without a vote. The
+    /// module's documentation says why that is safe.
     fn take_vote_back_if_needed(&mut self) {
         let is_voter = self.members.contains(&self.node);
         if !self.state().is_salvaged || self.is_repairing() || !is_voter {
@@ -414,8 +425,8 @@ impl<M: Machine> GroupCore<M> {
             .filter(|log| !log.may_have_lost_log)
             .count();
         let lacks_majority = !is_majority(voting_count, self.members.len());
-        // A sole voter is not revived by a survey, and a pair needs none of this while one of the
-        // two has its vote.
+        // A sole voter does not get its vote back this way. A group of two voters needs none of
+        // this while one of the two has its vote.
         let is_alone = peer_logs.is_empty();
         let has_intact_partner = peer_logs.len() == 1 && voting_count == 1;
         let is_vote_needed = lacks_majority && !is_alone && !has_intact_partner;

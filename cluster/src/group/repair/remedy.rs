@@ -2,6 +2,9 @@
 //!
 //! The cases are those of the table in [the parent module](super). Nothing here changes the
 //! replica.
+//!
+//! The *remains* of a damaged entry are its intact parts. A *partial entry* is built from remains,
+//! and lists the byte ranges that are lost.
 
 use std::collections::BTreeSet;
 
@@ -17,13 +20,15 @@ use crate::machine::Machine;
 
 /// What a repair does about an entry that it cannot read.
 pub(super) enum Remedy {
-    /// Store this entry in its place: a whole copy, or a partial entry.
+    /// Store this entry in the place of the unreadable one: a whole copy, or the intact parts with
+    /// a list of the lost ones.
     Store(LogEntry),
     /// Remove the entry, which is applied, and which the machine here or on a peer no longer needs.
     RemoveFreed,
     /// Remove the entry, which is applied, because no replica has a copy.
     RemoveLost,
-    /// Leave the entry until those that are not applied yet have had the chance to free it.
+    /// Postpone the decision until the rest of the log is applied, after which the state machine
+    /// may no longer need the entry.
     Defer,
     /// Replace the machine with the snapshot of this peer, which has applied the entry.
     DownloadSnapshot(NodeId),

@@ -1,4 +1,5 @@
-//! What the repairs of one node know about shared bodies.
+//! What the repairs of one node know about shared bodies: large message bodies that the entries of
+//! several groups have in common.
 //!
 //! The store keeps a shared body once for all groups. So one read verifies it, and one answer
 //! repairs it, for all groups that hold it.
@@ -10,7 +11,8 @@ use parking_lot::Mutex;
 
 use crate::log::bodies::BodyKey;
 
-/// A node remembers this many verified bodies, which take about 1 MiB, and then begins anew.
+/// A node remembers at most this many message bodies as verified, which takes about 1 MiB. Then it
+/// forgets them all and starts again.
 const VERIFIED_MAX: usize = 1 << 14;
 
 /// The shared bodies that a node's repairs have asked for or verified. With it, the groups that

@@ -39,8 +39,8 @@ impl Repair {
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Whether the machine of the peer with this `log` can take the place of the compacted part of
-    /// this replica's log.
+    /// Whether this replica can take over the state machine of the peer whose log is summarized in
+    /// `log`. That machine must be able to stand for the compacted part of this replica's log.
     fn can_adopt_machine(&self, log: &LogSummary) -> bool {
         if log.lacks_machine || log.applied < self.applied {
             return false;
@@ -91,8 +91,9 @@ impl<M: Machine> GroupCore<M> {
         Ok(StepResult::Advanced)
     }
 
-    /// Whether all nodes that can have a replica have answered, and this one has the most
-    /// up-to-date log of those that lack their machines. The higher node id breaks a tie.
+    /// Whether this replica must rebuild its state machine from its stored entries. That is so if
+    /// all nodes that can have a replica have answered, and this one has the most up-to-date log of
+    /// those whose snapshots are damaged. The higher node id breaks a tie.
     fn must_rebuild_machine(&self, repair: &Repair) -> bool {
         let local_rank = (self.stored_log_end(), self.node);
         self.have_all_holders_answered(repair, |answer| {
@@ -143,8 +144,8 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// Takes the next chunk of the snapshot that is being downloaded from the answers, and installs
-    /// the snapshot once it is complete. Only that counts as an advance.
+    /// Takes the next chunk of the snapshot that is being downloaded from the peer's answer, and
+    /// installs the snapshot once it is complete. Returns `Advanced` only after installing it.
     pub(super) fn continue_download(
         &mut self,
         repair: &mut Repair,
@@ -201,9 +202,9 @@ impl<M: Machine> GroupCore<M> {
         Ok(StepResult::Advanced)
     }
 
-    /// Stores the machine, which has applied the log that `log` describes, as this replica's
-    /// snapshot. Keeps the entries that are still needed, and marks those that may be missing as
-    /// unverified.
+    /// Stores the state machine, which was just restored or rebuilt, as this replica's snapshot.
+    /// `log` describes the log that the machine has applied. Keeps the entries that are still
+    /// needed, and makes the repair verify those that may be missing.
     fn adopt_machine(
         &mut self,
         log: LogSummary,
@@ -247,8 +248,9 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// Makes the replica state describe a log that is compacted as far as `log` is applied, and
-    /// that has the terms of `log` up to `splice_index`.
+    /// Updates the replica state after the state machine was replaced. `log` describes the log of
+    /// the machine's source: this log now counts as compacted up to its applied index, and takes
+    /// its terms up to `splice_index`.
     fn splice_state(&mut self, log: &LogSummary, splice_index: u64) {
         let state = self.state_mut();
         let adopted_terms = log.terms.iter().filter(|start| start.index <= splice_index);

@@ -11,7 +11,8 @@ use rustc_hash::FxHashMap;
 use super::{Request, Write};
 use crate::GroupId;
 
-/// A group with no more than this many bytes waiting is never held back.
+/// A Raft group with no more than this many bytes waiting is never delayed, even while the store is
+/// congested.
 const LIGHT_BYTES_MAX: usize = 32 << 10;
 
 /// The requests that wait for the disk, in the order of their submission.
@@ -41,7 +42,8 @@ impl Backlog {
         self.bytes
     }
 
-    /// Whether a congested store could hold back any of the requests.
+    /// Whether so many bytes wait that some request might have to be delayed if the store is
+    /// congested.
     pub(super) fn may_be_held_back(&self) -> bool {
         self.bytes > LIGHT_BYTES_MAX
     }

@@ -11,11 +11,12 @@ const BATCH_TIME: Duration = Duration::from_millis(10);
 /// A batch takes at least this multiple of the disk's latency, so that most of the time is spent on
 /// writing.
 const LATENCIES_PER_BATCH: u32 = 4;
-/// The size limit never falls below this. A batch up to this size measures the disk's latency.
+/// The size limit of a batch never falls below this. The duration of a batch up to this size counts
+/// as a sample of the disk's latency.
 const BATCH_BYTES_MIN: usize = 256 << 10;
-/// The size limit never rises above this.
+/// The size limit of a batch never rises above this.
 const BATCH_BYTES_MAX: usize = 8 << 20;
-/// The size limit until the disk's speed is known.
+/// The size limit of a batch until the disk's speed is known.
 const BATCH_BYTES_FIRST: usize = 1 << 20;
 
 /// The size limit for a batch, which follows the disk's speed.
@@ -30,7 +31,7 @@ pub(super) struct BatchSize {
 }
 
 impl BatchSize {
-    /// The first size limit for a store that takes batches of up to `limit` bytes.
+    /// Creates the initial size limit, for a store that takes batches of up to `limit` bytes.
     pub(super) fn new(limit: usize) -> Self {
         Self {
             bytes_max: BATCH_BYTES_FIRST,

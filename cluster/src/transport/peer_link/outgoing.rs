@@ -180,8 +180,8 @@ async fn connect_on_send_runtime(
     outcome.map_err(HandshakeError::Failed)
 }
 
-/// Introduces an authenticated callee to the inbox, and decides whether to accept it. Recovery
-/// epochs are not compared here, because the callee does that.
+/// Passes the cluster view of the authenticated peer (`callee`) to the inbox, and decides whether
+/// to accept that peer. Recovery epochs are not compared here, because the peer does that.
 fn admit_callee(shared: &Shared, callee: &Authenticated) -> Result<(), Refusal> {
     shared.inbox().introduced(callee.introduction.clone());
     shared.check_callee(callee)?;

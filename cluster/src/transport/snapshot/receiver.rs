@@ -1,5 +1,6 @@
 //! The receiving end of a snapshot transfer. A task reassembles the parts from the stream, and a
-//! blocking thread passes them to the inbox's sink.
+//! blocking thread passes them to the *sink*, which stores the snapshot. The node's `Inbox`
+//! provides that sink.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use crate::transport::{BoxError, Inbox, SnapshotOffer};
 /// The receiver's end of a snapshot's response stream.
 type Responses = mpsc::Sender<Result<wire::SnapshotResponse, Status>>;
 
-/// What the stream's task passes to the thread that runs the sink.
+/// What the task that reads a snapshot's stream passes to the thread that stores the snapshot.
 enum SinkInput {
     /// A whole part, still encoded.
     Part(Bytes),
@@ -29,7 +30,7 @@ enum SinkInput {
     End(SnapshotEnd),
 }
 
-/// How the thread that runs the sink has ended, unless it has failed.
+/// How the thread that stores an incoming snapshot has ended, unless it has failed.
 enum SinkOutcome {
     /// The sink has the whole snapshot, and has finished.
     Installed,
@@ -179,8 +180,9 @@ async fn next_request(
     }
 }
 
-/// Gets a sink from the inbox, passes the received parts to it, and asks the peer for the shared
-/// bodies that it wants. Runs on a thread that may block.
+/// Stores an incoming snapshot: gets a sink from the inbox, and passes the received parts to it.
+/// Then asks the peer for the message bodies that the sink still lacks. Runs on a thread that may
+/// block.
 fn run_sink(
     inbox: &dyn Inbox,
     from: NodeId,

@@ -197,7 +197,8 @@ async fn send_until_installed(
 enum Reply {
     /// The receiver has installed the snapshot.
     Installed,
-    /// The receiver lacks these shared bodies.
+    /// The receiver asks for these message bodies, which the snapshot's entries refer to and which
+    /// it lacks.
     Wanted(wire::WantedBodies),
 }
 

@@ -1,4 +1,7 @@
 //! Finds the [journals](crate::journal) in a blob file or in the ring, also behind damage.
+//!
+//! A journal is a record with synced copies of recent writes. The ring is the file that holds the
+//! journals of writes without blob records.
 
 use std::borrow::Cow;
 
@@ -9,12 +12,13 @@ use crate::files::{self, HEADER_LEN};
 use crate::keys;
 use crate::mark::{Mark, StoreId};
 
-/// A journal that is intact, or that could be corrected.
+/// A journal record (a synced copy of consecutive writes) that recovery has found intact, or could
+/// correct.
 pub(super) struct FoundJournal {
     /// Consecutive writes, and at least one. Only the last can have records in a blob file.
     pub(super) writes: Vec<LoggedWrite>,
-    /// In a blob file: a record of the last write is unreadable, so the sync of that write may not
-    /// have ended.
+    /// Whether a blob record of the journal's last write is unreadable, so that the sync of that
+    /// write may not have completed. Only meaningful for a journal in a blob file.
     pub(super) lacks_records: bool,
 }
 
@@ -25,7 +29,7 @@ struct Record<'a> {
 }
 
 impl FoundJournal {
-    /// The mark of the write that this journal was synced for.
+    /// The mark of the journal's last write, which is the write whose sync wrote the journal.
     pub(super) fn last(&self) -> Mark {
         self.writes.last().expect("a journal has a write").mark
     }
@@ -37,7 +41,7 @@ impl Record<'_> {
     }
 }
 
-/// The journals in `file` from the offset `start` on.
+/// Finds the readable journals in `file` from the offset `start` on, skipping damaged parts.
 pub(super) fn find(file: &[u8], mut start: usize, store_id: &StoreId) -> Vec<FoundJournal> {
     let mut found = Vec::new();
     let mut has_skipped = false;
@@ -111,8 +115,8 @@ fn are_readable(file: &[u8], mut start: usize, end: usize) -> bool {
     start == end
 }
 
-/// The record at `start`. Its parity can correct its value, and its checksum a flipped bit in its
-/// header or its key.
+/// Reads the record at `start`; `None` if it is beyond correction. Small damage to its value is
+/// corrected from the parity, and one flipped bit in its header or key is found with the checksum.
 fn record_at(file: &[u8], start: usize) -> Option<Record<'_>> {
     let (&header, after_header) = file.get(start..)?.split_first_chunk()?;
     if let Some((key, value)) = files::split_record(header, after_header) {

@@ -5,7 +5,8 @@
 //! operation = tag:u8 family:varint? (len:varint bytes){1,2}
 //! ```
 //!
-//! An operation without a family belongs to the default one, which is the replicas'.
+//! An operation without a column family belongs to the default one, which is the replicas'. Each
+//! write contains its *mark*: a record with the write's number.
 
 use bytes::Buf as _;
 use rocksdb::{DB, WriteBatch};
@@ -24,7 +25,8 @@ const FAMILY_SINGLE_DELETE: u8 = 0x8;
 const FAMILY_DELETE_RANGE: u8 = 0xe;
 const DELETE_RANGE: u8 = 0xf;
 
-/// A batch that has a mark, and consists of operations that the store uses.
+/// One numbered write, as found in the write-ahead log or in a journal: a RocksDB batch that
+/// contains a mark, and only operations that the store uses.
 pub(super) struct LoggedWrite {
     pub(super) mark: Mark,
     batch: Vec<u8>,
@@ -51,7 +53,7 @@ enum Change<'a> {
 }
 
 impl LoggedWrite {
-    /// Decodes a batch; `None` if it is malformed or has no mark.
+    /// Decodes a RocksDB batch; `None` if it is malformed or has no mark with a write number.
     pub(super) fn decode(batch: &[u8]) -> Option<Self> {
         // A write that was replayed for one family has only that family's copy of the mark.
         let mark_copy_key = keys::second_copy(&keys::MARK);
@@ -72,13 +74,15 @@ impl LoggedWrite {
         &self.batch
     }
 
-    /// The part of this write that the tables lack.
+    /// Builds a batch of this write's operations for the column families that have not flushed the
+    /// write yet.
     pub(super) fn unflushed_part(&self, db: &DB, flushed: &Flushed) -> WriteBatch {
         self.select(db, flushed, |_| true)
     }
 
-    /// The values of a damaged write that the tables lack, and that their own checksums vouch for.
-    /// A removal has no checksum of its own, so it is left out.
+    /// Builds a batch of what can be trusted in a damaged write: the unflushed puts whose values
+    /// pass their own checksums or can be corrected. A removal has no checksum of its own, so it is
+    /// left out.
     pub(super) fn verified_part(&self, db: &DB, flushed: &Flushed) -> WriteBatch {
         self.select(db, flushed, |operation| match operation.change {
             Change::Put { value } => keys::is_intact_or_correctable(operation.key, value),

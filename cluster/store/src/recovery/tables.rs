@@ -1,4 +1,6 @@
-//! Finds out how far the tables reach, without the write-ahead log.
+//! Finds out which write RocksDB's SST tables end with in each column family, without reading the
+//! write-ahead log. Each family stores the *mark* of its last write: a record with that write's
+//! number.
 
 use std::path::Path;
 
@@ -10,16 +12,16 @@ use crate::open::{open_error, shows_damage};
 use crate::options::families;
 use crate::{Error, Sizes, entries_family, keys, replicas_family};
 
-/// RocksDB replays the logs that it finds in its directory for them, and cannot be told to leave
-/// them alone. So it is shown a directory that always exists and has none. If it finds one all the
-/// same, it refuses to open.
+/// The write-ahead log directory that RocksDB is given when only the tables are to be read. RocksDB
+/// cannot be told to skip the replay of the logs that it finds, so it gets a directory that always
+/// exists and has none. If it finds one all the same, it refuses to open.
 const DIRECTORY_WITHOUT_LOGS: &str = "/dev";
 
 /// What RocksDB's manifest and tables say about a store, without its write-ahead log.
 pub(crate) struct Tables {
     pub(super) replicas: LastWrite,
     pub(super) entries: LastWrite,
-    /// The value of the store's identity, or why it cannot be read.
+    /// The stored identity record (format, cluster name and node name), or why it cannot be read.
     pub(super) identity: Result<Option<Vec<u8>>, Error>,
     /// RocksDB ignores the files of the write-ahead log with lower numbers, and deletes them sooner
     /// or later.
@@ -31,12 +33,12 @@ pub(crate) struct Tables {
 pub(super) enum LastWrite {
     None,
     Known(Mark),
-    /// The family's mark lies in a damaged part of a table.
+    /// The column family's record of its last write lies in a damaged part of a table.
     Unknown,
 }
 
-/// The last write that each family's tables have. The families are flushed apart, so either can be
-/// ahead.
+/// The last write that each column family's tables have. The families are flushed separately, so
+/// either can be ahead.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Flushed {
     pub(super) replicas: Mark,
@@ -52,8 +54,8 @@ impl Tables {
         first_live_log: 0,
     };
 
-    /// Reads the database in `directory`, and changes nothing. Errors name `store`, of which it may
-    /// be a view.
+    /// Reads the last writes and the identity from the tables in `directory`, and changes nothing.
+    /// `directory` is the store's own or a temporary view of it; errors name the path `store`.
     pub(crate) fn read(
         store: &Path,
         directory: &Path,
@@ -87,7 +89,7 @@ impl Tables {
         Some(mark.store_id)
     }
 
-    /// Whether it is known how far both families reach.
+    /// Whether the last write in the tables is known for both column families.
     pub(super) fn are_known(&self) -> bool {
         self.replicas != LastWrite::Unknown && self.entries != LastWrite::Unknown
     }
@@ -107,7 +109,7 @@ impl LastWrite {
         )
     }
 
-    /// Reads the mark that `family` has under `key`.
+    /// Reads the last write of a column family from the mark that it stores under `key`.
     fn read(
         db: &DB,
         family: &ColumnFamily,

@@ -5,6 +5,8 @@
 //! The log consists of numbered files with [records](crate::framing). A batch is one record, or is
 //! cut into fragments at the ends of blocks. A file begins with a record that describes its
 //! predecessor, unless it is the first of a process.
+//!
+//! A *break* is a place where the log is damaged, or where a part of it is missing.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -32,11 +34,12 @@ const PREDECESSOR: u8 = 130;
 /// All that can be read from the live files of the write-ahead log.
 #[derive(Default)]
 pub(super) struct Wal {
-    /// In the order in which they were written.
+    /// The batches, in the order in which they were written.
     pub(super) batches: Vec<WalBatch>,
-    /// Where something is first damaged or missing. All before that is whole batches.
+    /// The first position at which the log is damaged or lacks something. All before it is whole
+    /// batches.
     pub(super) first_break: Option<Position>,
-    /// The content of the files from the one with the first break on.
+    /// The contents of the log file with the first damage or gap, and of all later files.
     pub(super) broken_files: Vec<Vec<u8>>,
     /// Whether the directory has any file of the log, live or not.
     pub(super) exists: bool,
@@ -67,14 +70,15 @@ pub(super) enum Condition {
     Damaged,
 }
 
-/// The number and the length of a file of the log.
+/// The number and the length of a file of the write-ahead log, as the first record of the next file
+/// states them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Predecessor {
     number: u64,
     len: u64,
 }
 
-/// A record, or what lies between two intact ones.
+/// An intact record of the write-ahead log, or the damaged bytes between two intact ones.
 struct Fragment<'a> {
     kind: u8,
     data: &'a [u8],
@@ -200,8 +204,8 @@ impl Wal {
     }
 }
 
-/// Durably removes all from `position` on. The later files are emptied, because RocksDB opens no
-/// database without one.
+/// Durably truncates the write-ahead log at `position`. Later files are emptied and not deleted,
+/// because RocksDB opens no database without a log file.
 pub(super) fn cut(directory: &Path, position: Position) -> io::Result<()> {
     for (&number, path) in list(directory)?.range(position.file..) {
         let len = if number == position.file {
@@ -271,8 +275,8 @@ fn fragment_at(file: &[u8], start: usize) -> Fragment<'_> {
     }
 }
 
-/// Whether an intact record that begins a batch lies at `start`. No other record can follow one in
-/// the same block.
+/// Whether an intact record that begins a batch lies at `start`. Only such a record can follow
+/// another in the same block: a batch's later fragments begin their blocks.
 fn begins_batch(file: &[u8], start: usize) -> bool {
     // The kind is looked at first, because it costs far less than a checksum.
     matches!(file.get(start + HEADER_LEN - 1), Some(&(WHOLE | FIRST)))

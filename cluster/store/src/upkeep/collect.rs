@@ -1,8 +1,12 @@
 //! Frees blob files: deletes the empty ones, and copies the records of the emptiest into a new
 //! file.
 //!
+//! A file is *empty* if none of its records is live, *sparse* if a large part of it is garbage, and
+//! *complete* once nothing more is appended to it. A store is *quiet* while little is written to or
+//! removed from it, and otherwise *busy*.
+//!
 //! Invariants:
-//! - A file is deleted only after RocksDB's write-ahead log has synced that no record lies there.
+//! - A file is deleted only after the removal of its last record is synced in the write-ahead log.
 //!   Recovery then needs none of the file's journals either.
 //! - A copy is synced before RocksDB gets its location.
 //! - A step begins only if the disk has room for it, and what has failed is not tried again until
@@ -23,30 +27,34 @@ use crate::files::{Appender, BlobLocation};
 use crate::journal::Journal;
 use crate::{Error, WORKING_BYTES, keys};
 
-/// In a quiet store, a file is copied if one part in this many is garbage. So the files take at
-/// most 5/4 of their records' size.
+/// In a nearly idle store, a blob file's live records are copied out if one part in this many is
+/// garbage. So the files take at most 5/4 of their records' size.
 const QUIET_GARBAGE_DIVISOR: u64 = 5;
-/// In a busy store with room to spare, a file is copied only if one part in this many is garbage,
-/// because more of it may be removed soon.
+/// In a busy store with disk space to spare, a blob file's live records are copied out only if one
+/// part in this many is garbage, because more of them may be removed soon.
 const BUSY_GARBAGE_DIVISOR: u64 = 2;
-/// There is room to spare if the free space is at least the files' size divided by this.
+/// There is disk space to spare if the free space is at least the blob files' total size divided by
+/// this.
 const SPARE_ROOM_DIVISOR: u64 = 4;
-/// A busy store copies nothing until its sparse files have this many files' worth of garbage.
+/// A busy store copies nothing until the blob files that qualify for copying have this many files'
+/// worth of garbage.
 const BUSY_GARBAGE_FILES_MIN: u64 = 8;
-/// A full file's length divided by this is the least garbage for which a quiet store copies. A file
-/// that is shorter than that is merged with the others.
+/// A full blob file's length divided by this gives two thresholds. A nearly idle store copies only
+/// if it has at least that much garbage. And a file shorter than that is merged with others when
+/// they are copied.
 const SMALL_FILE_DIVISOR: u64 = 8;
 
-/// How near the garbage in the blob files brings the disk alarm.
+/// How urgent it is to collect the garbage in the blob files, given how near the disk alarm is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pressure {
     None,
-    /// The garbage is more than half of what is left above the alarm's limit, so a busy store
-    /// collects as a quiet one does.
+    /// The garbage is more than half of the free space above the disk alarm's limit, so a busy
+    /// store collects as thoroughly as an idle one.
     High,
-    /// The pressure is high, and less is left than twice [`WORKING_BYTES`], which a fast disk
-    /// writes before the next measurement has an effect. Busy groups wait for as long as there is
-    /// something to collect.
+    /// The garbage is more than half of the free space above the disk alarm's limit, and that space
+    /// is less than twice [`WORKING_BYTES`], which a fast disk writes before the next measurement
+    /// has an effect. Raft groups that write much wait for as long as there is something to
+    /// collect.
     Urgent,
 }
 
@@ -113,7 +121,8 @@ impl Pressure {
     }
 
     fn with_garbage(garbage_bytes: u64, file_len: u64, above_alarm_bytes: u64) -> Self {
-        // The oldest file of a backlog is always partly garbage, and goes by itself.
+        // Up to two files' worth of garbage is normal: the oldest file of a backlog is always
+        // partly garbage, and becomes empty without copying.
         if garbage_bytes <= 2 * file_len || garbage_bytes <= above_alarm_bytes / 2 {
             Self::None
         } else if above_alarm_bytes >= 2 * WORKING_BYTES {
@@ -244,14 +253,14 @@ impl Collector {
     }
 }
 
-/// Whether a blob file has no other hard link. A store that was set aside may share the file, whose
-/// copy would then free nothing.
+/// Whether a blob file has no other hard link. A damaged store that a rebuild has set aside may
+/// share the file, and copying the file's records would then free nothing.
 fn is_only_link(disk: &Disk, file: u32) -> bool {
     fs::metadata(disk.files.path(file)).is_ok_and(|metadata| metadata.nlink() == 1)
 }
 
-/// Deletes the complete files that have no live record. Before that, it completes the writer's file
-/// if that should be collected too.
+/// Deletes the complete blob files that have no live record. First closes the file that the writer
+/// appends to, if that file should be collected too.
 fn delete_empty_files(disk: &Disk, activity: Activity) -> Result<(), Error> {
     let empty_files = disk.between_commits(|journal| {
         if should_collect_active_file(disk, journal, activity) {
@@ -282,8 +291,9 @@ fn delete_empty_files(disk: &Disk, activity: Activity) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether the file that the writer appends to has a corrected record, or much garbage in a quiet
-/// store, where it would take long to fill.
+/// Whether to close the blob file that the writer appends to, so that it can be collected. That is
+/// so if it has a corrected record, or if it has much garbage and the store is too idle to fill it
+/// soon.
 fn should_collect_active_file(disk: &Disk, journal: &Journal, activity: Activity) -> bool {
     let usage = disk
         .blob_index()
@@ -307,8 +317,9 @@ fn should_collect_active_file(disk: &Disk, journal: &Journal, activity: Activity
     len - usage.live_bytes >= garbage_min
 }
 
-/// Chooses the files that the next step copies: the emptiest of those that are due, and small ones
-/// along with them, with live records of about `file_len` bytes together.
+/// Chooses the blob files whose live records the next step copies, about `file_len` bytes in all.
+/// Takes the emptiest of the files that have enough garbage or a corrected record, and small files
+/// along with them.
 fn choose_files(
     files: &BTreeMap<u32, FileUsage>,
     file_len: u64,
@@ -368,7 +379,7 @@ fn choose_files(
 fn records_in(disk: &Disk, files: &BTreeSet<u32>) -> Vec<(BlobLocation, BlobKey)> {
     let mut records = Vec::new();
     let mut start = Bound::Unbounded;
-    // The index is unlocked after each round, so that readers and the writer wait only briefly.
+    // The index is unlocked after each iteration, so that readers and the writer wait only briefly.
     loop {
         let index = disk.blob_index();
         let mut last_key = None;

@@ -302,8 +302,8 @@ pub(super) fn check_key_cache(
 ) -> Result<(), InvalidValue> {
     check_key_cache_value(name, value)?;
 
-    // Only the cache can take its keys from another header than the default one, which has the same
-    // name as the argument.
+    // The default header has the same name as this argument. Another header only works with a key
+    // cache, which the queue has only if it has a TTL.
     let names_other_header = name == deduplication::HEADER && value.as_str() != Some(name);
     let prerequisite = if names_other_header {
         deduplication::TTL

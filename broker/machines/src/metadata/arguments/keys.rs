@@ -374,11 +374,12 @@ const CLASSIC_QUORUM: Kinds = &[Kind::Classic, Kind::Quorum];
 const QUORUM_STREAM: Kinds = &[Kind::Quorum, Kind::Stream];
 const ALL: Kinds = &[Kind::Classic, Kind::Quorum, Kind::Stream];
 
-/// Checks one of a queue's arguments. The table has all of them.
+/// Checks the value of one queue argument. The second parameter is the table of all the queue's
+/// arguments.
 type Check = fn(&Value, &Table) -> Result<(), InvalidValue>;
-/// Merges the numbers of a user policy and of an operator policy.
+/// Merges the numbers that a user policy and an operator policy give for one key.
 type Merge = fn(i64, i64) -> i64;
-/// Fills a setting from the values that a queue is given for a key.
+/// Fills in a queue's setting from the values that its arguments and policies give for one key.
 type Read = fn(&mut Arguments, GivenValues<'_>);
 /// Returns a setting's effective value for a queue of the given type; `None` if the setting is not
 /// in effect.
@@ -391,7 +392,7 @@ pub(super) struct Key {
     /// The key's name. An argument's name begins with `x-`, and its policy key is the name without
     /// that prefix.
     pub(super) name: &'static str,
-    /// The format version from which on the key means something.
+    /// The format version that introduced the key. With an older version the key has no effect.
     pub(super) since: u16,
     argument: Option<(Kinds, Check)>,
     policy: Option<PolicyRule>,
@@ -425,7 +426,8 @@ const fn key(name: &'static str) -> Key {
 }
 
 impl Key {
-    /// Makes the key mean something only from this format version on.
+    /// Sets the format version that introduced the key. With an older version the key has no
+    /// effect.
     const fn since(mut self, version: u16) -> Self {
         self.since = version;
         self
@@ -468,9 +470,10 @@ impl Key {
         self
     }
 
-    /// Lists the setting for operators at `position`, the lowest first. Every key that is read
-    /// needs this. The rows' order cannot serve as the position, because it decides which invalid
-    /// argument is reported.
+    /// Registers `show`, which gives the setting's value for operators, and the setting's
+    /// `position` in their list, the lowest first. Every key that is read needs this. The order of
+    /// the table's rows cannot serve as the position, because it decides which invalid argument is
+    /// reported.
     const fn show(mut self, position: u8, show: Show) -> Self {
         self.show = Some((position, show));
         self
@@ -539,8 +542,8 @@ impl Arguments {
         (self.len_max.is_some() || self.bytes_max.is_some()) && self.overflow != Overflow::DropHead
     }
 
-    /// The settings with which a queue's machine begins: its valid arguments, as the first release
-    /// reads them.
+    /// The settings with which a queue's state machine starts: those from its valid arguments,
+    /// without policies, as the first format version reads them.
     pub fn read(kind: Kind, arguments: &Table) -> Self {
         Self::merged(kind, arguments, &Definition::new(), version::FIRST)
     }
@@ -660,8 +663,8 @@ impl<'a> GivenValues<'a> {
         }
     }
 
-    /// The queue's size limit: the lower of both values, but for a stream the policies' one if
-    /// there is one.
+    /// The queue's size limit in bytes: the lower of the argument's and the policies' value. For a
+    /// stream, the policies' value overrides the argument.
     fn bytes_max(self) -> Option<u64> {
         match self.kind {
             Kind::Classic | Kind::Quorum => self.lower_number(),
@@ -683,7 +686,8 @@ impl<'a> GivenValues<'a> {
         }
     }
 
-    /// The stricter of both delivery limits, or the default if none is given. `None`: no limit.
+    /// The stricter of the argument's and the policies' delivery limit, or the default if neither
+    /// is given. `None`: no limit.
     fn delivery_limit(self) -> Option<u32> {
         let limits: [Option<i64>; 2] = [self.argument(), self.policy()];
         match limits.into_iter().flatten().reduce(stricter_limit) {

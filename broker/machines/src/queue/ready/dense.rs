@@ -1,8 +1,9 @@
 //! A queue of consecutively numbered messages, stored in chunks: growing it copies no messages, and
 //! memory is freed as it drains. A clone shares the chunks until they change.
 //!
-//! The chunks between the two ends are packed into runs (`runs.rs`). A chunk begins at a multiple
-//! of [`CHUNK_LEN`] on every replica, so a snapshot copies those as they are.
+//! The chunks between the two ends are *packed*: run-length encoded (`runs.rs`). The others are
+//! *plain* arrays. A chunk begins at a multiple of [`CHUNK_LEN`] on every replica, so a snapshot
+//! copies the packed chunks as they are.
 //!
 //! A message that is removed from the middle leaves a tombstone, so that the positions of the
 //! others stay the same. Tombstones at the head are removed.
@@ -17,8 +18,9 @@ use crate::base::LogRef;
 
 /// The length of a full chunk.
 const CHUNK_LEN: usize = 512;
-/// The number of chunks at the head that are not packed. They cover the largest lease, whose
-/// messages are looked up one by one.
+/// The number of chunks at the head of the queue that are not compressed. They cover the most
+/// messages that a leader may deliver before the commit (`LEASE_MAX`), because these are looked up
+/// one by one.
 const PLAIN_CHUNKS: usize = 18;
 /// The queue may hold one tombstone for each message, and this many more.
 const TOMBSTONES_MAX: usize = 1_024;
@@ -41,7 +43,7 @@ pub(super) struct RestoredChunk {
 }
 
 impl Chunk {
-    /// All positions of the chunk. For a packed chunk, this decodes a copy.
+    /// All log references and tombstones of the chunk. For a compressed chunk, this decodes a copy.
     fn positions(&self) -> Cow<'_, [LogRef]> {
         match self {
             Self::Plain(positions) => Cow::Borrowed(positions),
@@ -49,7 +51,8 @@ impl Chunk {
         }
     }
 
-    /// The position at `slot`, without decoding the whole chunk.
+    /// The log reference or tombstone at the index `slot` in the chunk, without decoding the whole
+    /// chunk.
     fn get(&self, slot: usize) -> Option<LogRef> {
         let bytes = match self {
             Self::Plain(positions) => return Some(positions[slot]),
@@ -74,21 +77,22 @@ impl Chunk {
         }
     }
 
-    /// Turns a plain chunk into a packed one.
+    /// Compresses the chunk by run-length encoding, unless it is compressed already.
     fn pack(&mut self) {
         if let Self::Plain(positions) = self {
             *self = Self::Packed(runs::pack(positions).into());
         }
     }
 
-    /// Turns a packed chunk into a plain one.
+    /// Decompresses the chunk into an array, unless it is one already.
     fn unpack(&mut self) {
         if let Self::Packed(_) = self {
             *self = Self::Plain(Arc::new(self.positions().into_owned()));
         }
     }
 
-    /// The positions, to be changed. Unpacks the chunk, and copies it if a clone shares it.
+    /// The chunk's log references, to be changed. Decompresses the chunk, and copies it if a clone
+    /// shares it.
     #[inline]
     fn positions_mut(&mut self) -> &mut Vec<LogRef> {
         self.unpack();
@@ -102,8 +106,8 @@ impl Chunk {
 /// A queue of consecutively numbered messages, stored in chunks.
 #[derive(Clone, Debug)]
 pub(in crate::queue) struct DenseQueue {
-    /// All chunks but the first and the last are full. Only a sole one can be empty. The first is
-    /// not packed.
+    /// The chunks, oldest first. All but the first and the last are full. A chunk can only be empty
+    /// if it is the only one. The first is never compressed.
     chunks: VecDeque<Chunk>,
     /// How many positions at the start of the first chunk were removed already.
     head: usize,
@@ -152,7 +156,8 @@ impl DenseQueue {
         self.span += 1;
     }
 
-    /// Adds a chunk with one message, and packs the chunk before it unless that is near the head.
+    /// Adds a chunk with one message, and compresses the chunk before it unless that is near the
+    /// head.
     fn push_chunk(&mut self, first: LogRef) {
         if self.chunks.len() > PLAIN_CHUNKS
             && let Some(last) = self.chunks.back_mut()
@@ -166,7 +171,8 @@ impl DenseQueue {
         self.chunks.push_back(Chunk::Plain(Arc::new(positions)));
     }
 
-    /// The positions of the first chunk, also those that were removed already.
+    /// The log references and tombstones of the first chunk, including those before `head`, which
+    /// have left the queue already.
     #[inline]
     fn first_chunk(&self) -> &[LogRef] {
         match self.chunks.front() {
@@ -277,7 +283,8 @@ impl DenseQueue {
             .map(|log_ref| (log_ref != TOMBSTONE).then_some(log_ref))
     }
 
-    /// Each chunk in its packed form, without the positions that were removed from the head.
+    /// Each chunk in its run-length encoded form, without the messages that were removed from the
+    /// head.
     pub(super) fn packed(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
         // An empty queue may still have one empty chunk.
         let count = if self.span == 0 { 0 } else { self.chunks.len() };

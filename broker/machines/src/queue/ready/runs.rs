@@ -61,9 +61,9 @@ impl Step {
         }
     }
 
-    /// The message that this step leads to if it is taken `times` times from the message `last`.
-    /// `times` must be at least 1. The arithmetic never panics, because a step may come from a
-    /// damaged snapshot.
+    /// The log reference that results from applying this difference `times` times to the message
+    /// `last`. `times` must be at least 1. The arithmetic never panics, because a step may come
+    /// from a damaged snapshot.
     fn apply(self, last: LogRef, times: u32) -> LogRef {
         let gap_start = if self.growth == 0 {
             let bytes_between = self.gap.wrapping_add(self.len).wrapping_mul(times - 1);
@@ -82,7 +82,8 @@ impl Step {
     }
 }
 
-/// Consecutive messages that the same step leads to, or consecutive tombstones.
+/// Consecutive messages whose log references each differ from the previous one by the same `Step`,
+/// or consecutive tombstones.
 #[derive(Clone, Copy)]
 pub(super) struct Run {
     /// The last message before the run.
@@ -138,7 +139,8 @@ struct TokenWriter {
 }
 
 impl TokenWriter {
-    /// Counts one more repeat or tombstone.
+    /// Adds one to the pending `REPEAT` or `REMOVED` token. Writes the pending token first if it is
+    /// of the other kind.
     fn count(&mut self, kind: u64) {
         if kind != self.pending_kind {
             self.flush();

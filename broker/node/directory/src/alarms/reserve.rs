@@ -1,9 +1,10 @@
 //! A file that takes disk space, so that the node can free some when its disk is full.
 //!
-//! A full store has to write before it can delete: it recovers its log, flushes its memory and
-//! compacts its files. The node deletes the reserve when almost no space is left, also at its
-//! start, and makes it again once there is enough. While the reserve is missing, its size is
-//! subtracted from the free space, so that deleting it does not end the disk alarm.
+//! A full store (the node's database) has to write before it can delete: it recovers its log,
+//! flushes its memory and compacts its files. The node deletes the file, the *reserve*, when almost
+//! no space is left, also at its start, and creates it again once there is enough. While the
+//! reserve is missing, its size is subtracted from the free space, so that deleting it does not end
+//! the disk alarm.
 
 use std::fs::{self, OpenOptions};
 use std::io;
@@ -19,12 +20,12 @@ use warren_host::resources::free_bytes;
 const BYTES_MAX: u64 = 128 << 20;
 /// On small disks, the reserve is 1/16 of the file system.
 const DISK_DIVISOR: u64 = 16;
-/// The least free space with which a node starts: twice the store's journal ring, for the ring and
-/// for the small files of a start. The limit is low because only a running node can free the log
-/// entries that it has kept for other replicas.
+/// The least free space with which a node starts: twice the size of the store's journal file, to
+/// hold that file and the small files of a start. The limit is low because only a running node can
+/// free the log entries that it has kept for other replicas.
 const START_BYTES_MIN: u64 = 2 << 20;
-/// The least disk space that a received snapshot leaves to the store: enough for a blob file and a
-/// memtable's flush.
+/// The least disk space that must stay free for the store when a Raft snapshot is received: enough
+/// for a blob file and a memtable's flush.
 const WORKING_BYTES_MIN: u64 = 16 << 20;
 /// After the node has failed on a full disk, its next start waits until the free space has grown by
 /// this many bytes, or has reached [`ENOUGH_BYTES`].
@@ -43,7 +44,7 @@ pub struct Reserve {
     bytes: u64,
 }
 
-/// What has to be done about the reserve.
+/// What has to be done with the file that reserves disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Delete,
@@ -76,20 +77,21 @@ impl Reserve {
         }
     }
 
-    /// Free bytes of the file system, without those that the reserve needs.
+    /// The free bytes of the file system. If the reserve file is missing, its size is subtracted.
     pub(super) fn free_bytes(&self) -> Option<u64> {
         let missing = if self.file.exists() { 0 } else { self.bytes };
         Some(free_bytes(&self.data_dir)?.saturating_sub(missing))
     }
 
-    /// The free bytes that a received snapshot may take. Enough is left for the store to go on
-    /// working, and for an existing reserve to stay.
+    /// The free bytes that a Raft snapshot from another node may take. Enough is left for the store
+    /// to go on working, and for an existing reserve file to stay.
     pub(super) fn usable_bytes(&self) -> Option<u64> {
         let working_bytes = (self.bytes / 2).max(WORKING_BYTES_MIN);
         Some(free_bytes(&self.data_dir)?.saturating_sub(working_bytes))
     }
 
-    /// Deletes the reserve if almost no space is left, or makes it again.
+    /// Deletes the reserve file if almost no space is left, or creates it again once there is
+    /// enough.
     pub(super) async fn adjust(&mut self) {
         let Some(free) = free_bytes(&self.data_dir) else {
             return;

@@ -1,5 +1,6 @@
-//! Decides which time a majority of the nodes agrees on, and whose clocks are wrong. It reads no
-//! clock.
+//! Decides which time a majority of the nodes agrees on, and which nodes are *skewed*: their clocks
+//! are far from that time. This file reads no clock itself. A *reading* is one measurement of
+//! another node's clock, and an *offset* is how far a time is ahead of this node's clock.
 //!
 //! The voters are those of the metadata's group, and this node. Each votes with its own clock,
 //! never with a corrected one. A clock is *backed* if those of most voters are close to it. A voter
@@ -8,8 +9,8 @@
 //! An agreement lasts for the life of the process, because the node's clock does not jump. Only
 //! another one replaces it.
 //!
-//! If the new time is later, that is a [`Correction`], and no time that has passed. A node learns
-//! of one in four ways:
+//! If the new agreed time is later, the difference is a [`Correction`], and does not count as time
+//! that has passed. A node learns of a correction in four ways:
 //!
 //! - It sees its own agreement jump.
 //! - It has just started, and agrees on a later time than a peer that still has the old agreement.
@@ -31,16 +32,17 @@ pub const SKEW_MIN_MS: u64 = 10_000;
 /// A node stays skewed until its skew is below this. Without the hysteresis, a clock that has
 /// drifted to [`SKEW_MIN_MS`] would change its state with every measurement.
 const SKEW_END_MS: u64 = SKEW_MIN_MS / 2;
-/// A reading votes for this long, which allows for two lost answers. After that its node may have
-/// another clock.
+/// For how long a measurement of another node's clock counts as that node's vote. It allows for two
+/// lost answers. After that, the node may have another clock.
 const READING_MS: u64 = 3 * QUERY_INTERVAL_MS;
 
-/// What a node knows about the time from before its start.
+/// What a node remembers about the time from before its restart.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Memory {
-    /// The latest correction that the node knew.
+    /// The latest forward jump of the cluster's agreed time that the node knew of.
     pub correction: Correction,
-    /// The step by which the node's wall clock was set forward while the node had the agreed time.
+    /// The step by which the node's wall clock was set forward while the node's own time was the
+    /// agreed one.
     pub wall_clock_set: Option<Correction>,
 }
 
@@ -52,12 +54,13 @@ pub(crate) struct Agreement {
     voters: BTreeSet<NodeId>,
     /// The latest measurement of each peer's clock.
     readings: BTreeMap<NodeId, Reading>,
-    /// The offset of the agreed time; `None` until a majority has agreed on one.
+    /// How far the agreed time is ahead of this node's clock; `None` until a majority has agreed on
+    /// a time.
     agreed_ms: Option<i64>,
     skewed: BTreeSet<NodeId>,
     correction: Correction,
     /// The step by which the wall clock was set forward while this node last ran. `None` once a
-    /// majority has had this node's time.
+    /// majority has agreed with this node's clock.
     wall_clock_set: Option<Correction>,
 }
 
@@ -66,7 +69,7 @@ pub(crate) struct Agreement {
 struct Reading {
     /// How far the peer's clock is ahead of this node's.
     offset_ms: i64,
-    /// The offset of the time that the peer took for the agreed one.
+    /// How far the time that the peer took for the agreed one is ahead of this node's clock.
     agreed_ms: Option<i64>,
     taken_ms: u64,
 }
@@ -200,10 +203,11 @@ impl Agreement {
             .min()
     }
 
-    /// Adds to the correction that the agreed time has jumped forward by `jump_ms`, to `at_ms`.
+    /// Adds a forward jump of the agreed time to the total in `correction`. The time has jumped by
+    /// `jump_ms`, to `at_ms`.
     fn record_jump(&mut self, jump_ms: u64, at_ms: u64) {
-        // A peer may have told this node of the same jump. To count one twice would only make
-        // deadlines late.
+        // A peer may have told this node of the same jump already. Counting a jump twice would only
+        // make deadlines late.
         let known = self.correction;
         let is_known = at_ms.abs_diff(known.at_ms) < READING_MS
             && known.by_ms.saturating_add(SKEW_MIN_MS) > jump_ms;
@@ -248,8 +252,8 @@ impl Agreement {
         }
     }
 
-    /// The nodes whose clocks are far from the agreed offset `agreed_ms`, and that `votes` do not
-    /// back either.
+    /// The nodes whose clocks are far from the agreed time, and are not close to those of most
+    /// voters either. `agreed_ms` and `votes` are offsets from this node's clock.
     fn find_skewed(&self, agreed_ms: i64, votes: &[i64]) -> BTreeSet<NodeId> {
         let mut skewed = BTreeSet::new();
         if agreed_ms != 0 {
@@ -265,7 +269,9 @@ impl Agreement {
         skewed
     }
 
-    /// The offset that these votes agree on, if any.
+    /// The clock offset on which a majority of the voters agrees, if any. `votes` are the offsets
+    /// of the voters' clocks from this node's. This node's own clock is preferred, and otherwise
+    /// the earliest.
     fn elect(&self, votes: &[i64]) -> Option<i64> {
         // The last node of a cluster that has shrunk has learnt nothing new about its clock.
         if votes.len() == 1 && self.agreed_ms.is_some() {

@@ -1,5 +1,8 @@
-//! How long this node's queues keep a backup's snapshots. The lease is the node's, so that a
-//! renewal wakes no queue.
+//! How long this node's queues keep their snapshots for a backup.
+//!
+//! A queue's *snapshot* is the set of its messages that belong to the backup. The snapshots are
+//! kept for the time of a *lease*, which each step of the backup renews. There is one lease per
+//! backup for the whole node, so that a renewal wakes no idle queue.
 
 use std::collections::BTreeMap;
 
@@ -9,18 +12,19 @@ use warren_machines::backup::{IDLE_TIMEOUT_MS, RENEW_MS};
 use super::Directory;
 
 /// The grace period at the end of a backup's lease. It begins only when the node notices that a
-/// renewal is overdue, and again when a peer changes: the node itself may have been frozen or cut
-/// off, or its clock may have jumped.
+/// renewal is overdue, and begins again when another node goes up or down or reconnects. That is
+/// because this node may have been frozen or cut off, or its clock may have jumped.
 const GRACE_MS: u64 = 2 * RENEW_MS;
-/// The most leases that a node remembers. A backup whose lease is forgotten gets a new one, if a
-/// queue still has its snapshot.
+/// Maximum number of backup leases that a node remembers. A backup whose lease is forgotten gets a
+/// new one, if a queue still has its snapshot.
 const LEASES_MAX: usize = 256;
 
 /// The time for which this node's queues keep the snapshots of one backup.
 #[derive(Clone, Copy)]
 struct BackupLease {
     until_ms: u64,
-    /// The count of the peers' changes when the grace period began; `None` before it has begun.
+    /// The number of changes of other nodes' states that were counted when the grace period began;
+    /// `None` before it has begun.
     grace_began_at_change: Option<u64>,
 }
 
@@ -69,16 +73,17 @@ impl BackupLeases {
 }
 
 impl Directory {
-    /// Renews the lease of the backup `id`. Must be called for each step of a backup that reaches
-    /// this node.
+    /// Extends the time for which this node's queues keep their snapshots for the backup `id`. Must
+    /// be called for each step of a backup that reaches this node.
     pub fn renew_backup(&self, id: u64, now_ms: u64) {
         self.backups
             .lock_with_room()
             .insert(id, BackupLease::new(now_ms));
     }
 
-    /// Checks whether the backup `id` goes on. Returns the time at which to check again, or `None`
-    /// if the backup is abandoned. An unknown backup gets a whole lease.
+    /// Checks whether the backup `id` is still running, so that queues must keep their snapshots
+    /// for it. Returns the time at which to check again, or `None` if the backup is abandoned. A
+    /// backup that this node does not know gets a new lease.
     pub fn check_backup(&self, id: u64, now_ms: u64) -> Option<u64> {
         self.backups.check(id, self.running.changes().count, now_ms)
     }

@@ -1,5 +1,9 @@
 //! Keeps this node's [`Agreement`] about the time, and tells the queues and the operator what it
 //! decides.
+//!
+//! The *agreed time* is the one on which most nodes' clocks agree. A node is *skewed* if its clock
+//! is far from that. A *correction* is a forward jump of the agreed time, which deadlines do not
+//! count as time that has passed.
 
 use parking_lot::RwLock;
 use warren_cluster::NodeId;
@@ -12,7 +16,7 @@ use crate::clock::{Agreement, Memory};
 /// What this node has concluded about the clocks of its cluster.
 pub(super) struct Clocks {
     agreement: RwLock<Agreement>,
-    /// Where the node's groups read the agreement's offset.
+    /// Where the node's Raft groups read how far the agreed time is ahead of this node's clock.
     offset: SharedClockOffset,
 }
 
@@ -26,8 +30,8 @@ impl Clocks {
 }
 
 impl Directory {
-    /// Sets where the offset of this node's clock is published, and what the node knew before its
-    /// start.
+    /// Sets where the offset of this node's clock from the cluster's agreed time is published.
+    /// `memory` is what the node knew about the time before its restart.
     pub fn with_clock(mut self, offset: SharedClockOffset, memory: Memory) -> Self {
         offset.set_correction(memory.correction);
         self.clocks = Clocks {
@@ -53,9 +57,9 @@ impl Directory {
         self.change_agreement(|agreement| agreement.compare(node, offset_ms, opinion, now_ms));
     }
 
-    /// Applies `change` to the agreement about the time, and publishes the result. Logs a
-    /// correction or a skew of this node, and tells the running replicas whose skew has begun or
-    /// ended.
+    /// Applies `change` to the nodes' agreement about the time, and publishes the resulting offset.
+    /// Logs if the agreed time has jumped forward, or this node's clock has become skewed. Tells
+    /// the running replicas of each node whose clock has become skewed or is no longer so.
     fn change_agreement(&self, change: impl FnOnce(&mut Agreement)) {
         let mut agreement = self.clocks.agreement.write();
         let skewed_before = agreement.skewed().clone();
@@ -67,7 +71,7 @@ impl Directory {
         self.clocks.offset.set_correction(correction);
         self.clocks.offset.set(offset);
         let skewed = agreement.skewed().clone();
-        // The queues that are told may ask at once who is skewed.
+        // Released before the queues are told, because they may ask at once which nodes are skewed.
         drop(agreement);
 
         if correction.by_ms >= corrected_before_ms.saturating_add(crate::clock::SKEW_MIN_MS) {

@@ -1,4 +1,7 @@
 //! Replicas and consumers as operators see them.
+//!
+//! A *dormant* replica is an idle one without a running actor. A *forced recovery* lets a Raft
+//! group go on after it has lost its majority. The *store* is the node's storage on disk.
 
 use std::fmt;
 
@@ -22,10 +25,11 @@ const OPENING: &str = "opening";
 pub struct Replica {
     pub group: GroupId,
     pub node: NodeId,
-    /// `leader`, `follower`, `candidate`, `repairing`, `crashed`, or `opening` until the sweep has
-    /// reached it. Of a dormant queue without a leader, the replica that would be elected says
-    /// `leader`.
+    /// `leader`, `follower`, `candidate`, `repairing`, `crashed`, or `opening` until the node has
+    /// read the replica from disk. If an idle (dormant) queue has no leader, the replica that would
+    /// be elected says `leader`.
     pub role: String,
+    /// Whether the replica is idle, and has no running actor.
     pub is_dormant: bool,
     /// The group's voters, as known to this replica.
     pub voters: Vec<NodeId>,
@@ -34,16 +38,17 @@ pub struct Replica {
     /// Whether this replica may have lost its log, and has no vote until it has caught up. Also set
     /// while it is opening.
     pub may_have_lost_log: bool,
-    /// Whether this replica has what could be read from an old or damaged store, although it may
-    /// have lost its log.
+    /// Whether this replica holds data that were salvaged from an old or damaged store, although it
+    /// may have lost its log.
     pub is_salvaged: bool,
     /// Whether this replica has no vote because it repairs its log.
     pub is_repairing: bool,
-    /// What the queue has lost to damage.
+    /// What the queue has lost because its stored data were damaged.
     pub losses: Losses,
     /// Whether this replica is intact, and certain that the group has two voters.
     pub is_pair: bool,
-    /// For the metadata: the members that had the data of another cluster when they last connected.
+    /// Only for the metadata's group: the member nodes that had the data of another cluster when
+    /// they last connected.
     pub foreign_nodes: Vec<NodeId>,
     /// The epoch of the latest forced recovery that this replica knows of.
     pub recovery_epoch: u64,
@@ -58,20 +63,22 @@ pub struct Replica {
     /// The whole Raft status, which only the replica's own node has.
     #[serde(skip)]
     pub raft: Option<Status>,
-    /// The index of the last entry that the counts include; `None` if they are no guide to the
-    /// queue's contents.
+    /// The index of the last log entry that the message counts include; `None` if the counts say
+    /// nothing about the queue's contents.
     pub counted_at: Option<u64>,
     pub lengths: Lengths,
-    /// The gauges that the state machine knows: all but those of memory.
+    /// The queue's gauges that its state machine knows: all except those of memory.
     pub gauges: QueueGauges,
+    /// Accounts for every message that the queue has accepted: it is still there, or has left for
+    /// some reason.
     pub balance: Balance,
     /// For a stream: the offsets of its oldest message and of its next one.
     pub offsets: Option<(u64, u64)>,
     /// Messages enqueued since the queue was created.
     pub published: u64,
-    /// How many of the `published` messages a migration has brought.
+    /// How many of the `published` messages were migrated from another broker.
     pub migrated: u64,
-    /// Log entries that were read from disk.
+    /// The number of log entries that were read from disk.
     pub reads: u64,
     /// The leader's consumer utilisation, 0 to 1. It is 0 without consumers.
     pub utilisation: f64,
@@ -83,7 +90,8 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Adds what the replica knows of its Raft group.
+    /// Completes this description with what the running replica `shell` knows of its Raft group:
+    /// members, term and log positions.
     pub fn in_group<M: Machine>(self, shell: &GroupShell<M>) -> Self {
         let core = shell.core();
         let status = shell.status();
@@ -120,8 +128,8 @@ impl Replica {
         }
     }
 
-    /// The replica whose counts are closest to the truth while a queue has no leader, if any knows
-    /// the queue's contents.
+    /// The replica whose message counts are shown while a queue has no leader: the one whose counts
+    /// include the latest log entry. `None` if no replica knows the queue's contents.
     pub fn stand_in(replicas: &[Self]) -> Option<&Self> {
         replicas
             .iter()
@@ -138,7 +146,8 @@ impl Replica {
             .max_by_key(|replica| replica.applied)
     }
 
-    /// Whether a forced recovery could go on with this replica.
+    /// Whether a forced recovery, after the loss of the majority, could continue the group from
+    /// this replica.
     pub fn may_survive(&self) -> bool {
         (!self.may_have_lost_log || self.is_salvaged) && self.last_index.is_some()
     }

@@ -1,5 +1,9 @@
 //! The messages for the actors of queues and of the metadata, and the size limit for their
 //! mailboxes.
+//!
+//! An *incarnation* is one lifetime of a node's process. A *peer link* is the connection to another
+//! node. A *dormant* replica is an idle one without a running actor. A *placement epoch* numbers
+//! the decisions about which nodes have a queue's replicas.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -45,12 +49,13 @@ pub enum Inbound {
         /// This message's reservation in the mailbox's byte budget.
         room: MailboxPermit,
     },
-    /// An event for the session with this number, through which the queue sends its dead letters or
-    /// has sent them.
+    /// An event for the session with this number, through which the queue sends, or has sent, its
+    /// dead-lettered messages to their target queues.
     DeadLetterEvent(u64, Box<SessionEvent>),
     /// A session asks the leader to resend its unsettled deliveries.
     Resync(queue::Resync),
-    /// A node's incarnation counts as ended. If it returns, its sessions are told to close.
+    /// A process (incarnation) of a node counts as ended. If it returns, its sessions are told to
+    /// close.
     IncarnationEnded {
         /// The node whose incarnation has ended.
         node: NodeId,
@@ -59,13 +64,14 @@ pub enum Inbound {
     },
     /// Messages to and from the given node may have been lost.
     PeerLinkReset(NodeId),
-    /// The peer link to the given node has room again. For this node: its sessions have taken a
-    /// round of an inbox.
+    /// The connection to the given node has room for more messages again. If the node is this one:
+    /// its sessions have taken a batch of messages from an MQTT inbox.
     PeerLinkWritable(NodeId),
     /// The node `from` asks who leads the group. `can_wait` is the field of its
     /// [`LeaderQuery`](warren_proto::node::LeaderQuery).
     LeaderQuery { from: NodeId, can_wait: bool },
-    /// The given node's replica is dormant, and asks for this one's digest.
+    /// The given node's replica is dormant, and asks for this replica's digest (its term and last
+    /// index), to find out whether one of them is behind.
     Compare(NodeId, Digest),
     /// The queue's settings changed.
     Configured(Arc<Queue>),
@@ -77,13 +83,14 @@ pub enum Inbound {
     /// A node is about to leave the cluster, so the metadata group's leader removes that node from
     /// the group. This notice expires unless it is repeated.
     NodeLeaving(NodeId),
-    /// The queue's leader asks which placement epoch this replica knows.
+    /// The queue's leader, on the given node, asks for the number of the latest placement of the
+    /// queue that this replica knows.
     ReplicaQuery(NodeId),
     /// A node reports that it has a replica.
     ReplicaStatus {
         /// The node that has the replica.
         node: NodeId,
-        /// The placement epoch that the replica knows.
+        /// The number of the latest placement of the queue that the replica knows.
         placement_epoch: u64,
     },
     /// The replica was removed from its group: stop, and delete all data except the Raft state that
@@ -109,8 +116,8 @@ pub enum Inbound {
         /// Receives the next page of messages.
         answer: oneshot::Sender<BrowsedPart>,
     },
-    /// Ask a protocol's machine: see [`Rules::query`](warren_machines::base::Rules::query). Only
-    /// the leader answers.
+    /// A query for a protocol's own state machine, such as the MQTT store: see
+    /// [`Rules::query`](warren_machines::base::Rules::query). Only the leader answers.
     Query {
         question: String,
         answer: oneshot::Sender<String>,
@@ -122,8 +129,8 @@ pub enum Inbound {
         /// Receives the samples.
         answer: oneshot::Sender<BrowsedPart>,
     },
-    /// Keep a federation link told how many more messages the consumers can take. A follower
-    /// says 0.
+    /// Keep telling a federation link, through this sender, how many more messages the queue's
+    /// consumers can take. A follower says 0.
     WatchDemand(watch::Sender<u64>),
     /// Perform a step of a backup. Only the leader answers.
     Backup {
@@ -154,7 +161,8 @@ impl Inbound {
     }
 }
 
-/// The two kinds of messages whose bytes in a mailbox are limited, each by itself.
+/// The two kinds of messages whose bytes in a mailbox are limited. Each kind has a limit of its
+/// own.
 #[derive(Clone, Copy, Debug)]
 enum LimitedKind {
     Batch,

@@ -1,4 +1,7 @@
 //! Forwards direct replies between nodes, at most once and without waiting.
+//!
+//! A *requester* is the client that waits for direct replies (RabbitMQ's direct reply-to), and a
+//! *replier* is one that publishes them. A *peer link* is the connection to another node.
 
 use std::sync::Arc;
 
@@ -15,8 +18,8 @@ use warren_proto::record::SessionId;
 use super::{Directory, SessionEvent};
 use crate::direct_reply::{CountGuard, Registry, Reply, Token};
 
-/// An encoded direct reply. It counts towards the replier's bytes in transit until the peer link
-/// drops it.
+/// An encoded direct reply for another node. It counts towards its publisher's bytes in transit
+/// until the connection to that node drops it.
 struct Payload {
     bytes: Vec<u8>,
     _in_transit: Option<CountGuard>,
@@ -29,12 +32,13 @@ impl AsRef<[u8]> for Payload {
 }
 
 impl Directory {
-    /// The channels of this node that consume replies.
+    /// The registry of this node's channels that consume direct replies.
     pub fn replies(&self) -> &Arc<Registry> {
         &self.replies
     }
 
-    /// Sends a reply to its requester, wherever that is. Dropped if the peer link is full or down.
+    /// Sends a direct reply to the client that has made the request, on whichever node that is. The
+    /// reply is dropped if the connection to that node is full or down.
     pub fn send_reply(&self, reply: Reply) {
         let node = reply.token.session.node;
         if node == self.node {
@@ -82,8 +86,8 @@ impl Directory {
         });
     }
 
-    /// Asks a requester's node whether the requester is still there; the answer, if one comes, is
-    /// [`SessionEvent::ReplyQueueStatus`].
+    /// Asks the node of the client that `token` addresses whether that client still consumes direct
+    /// replies. The answer, if one comes, is [`SessionEvent::ReplyQueueStatus`].
     pub fn ask_reply(&self, asker: SessionId, channel: ChannelId, vhost: &str, token: &Token) {
         let query = DirectReplyQuery {
             vhost: vhost.to_owned(),

@@ -1,14 +1,15 @@
-//! The messages that an inbox hands to its node's sessions at one time.
+//! A *round* is a batch of messages that an inbox hands to its node's sessions at one time. An
+//! *inbox* is the transient queue through which a node's clean MQTT sessions get their messages.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_cluster::GroupId;
 
-/// The messages that an inbox hands to its node's sessions at one time. The sessions share the
-/// round, and must drop it at once, because the inbox waits for that.
+/// A batch of messages that a node's MQTT inbox (a transient queue) hands to the node's sessions.
+/// The sessions share the batch, and must drop it at once, because the inbox waits for that.
 pub struct Round {
-    /// The inbox's group.
+    /// The group id of the inbox.
     pub group: GroupId,
     /// The messages, as publish payloads.
     pub messages: Vec<Bytes>,
@@ -16,8 +17,8 @@ pub struct Round {
 }
 
 impl Round {
-    /// Creates a round of the inbox `group`. `on_taken` is called when the last session has dropped
-    /// it.
+    /// Creates a batch of messages from the inbox `group`. `on_taken` is called when the last
+    /// session has dropped the batch.
     pub fn new(
         group: GroupId,
         messages: Vec<Bytes>,

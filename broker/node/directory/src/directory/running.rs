@@ -1,5 +1,6 @@
-//! The actors that are told at once when another node changes. A dormant replica is not among them:
-//! it finds out from [`PeerChanges`] what it has missed.
+//! The set of running actors, which are told at once when another node (a *peer*) goes up or down,
+//! or its connection is reset. A *dormant* replica, an idle one without an actor, is not among
+//! them: it finds out from [`PeerChanges`] what it has missed.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use warren_cluster::{GroupId, NodeId};
 use super::Inbound;
 use crate::mailbox::MailboxRef;
 
-/// Counts the changes of peers' states and the resets of their links.
+/// Numbers the changes of other nodes: each time that one goes up or down, or its connection is
+/// reset.
 #[derive(Clone, Debug, Default)]
 pub struct PeerChanges {
     /// The number of changes so far.
@@ -27,7 +29,8 @@ impl PeerChanges {
     }
 }
 
-/// The mailboxes of the actors that run on this node, and the peers' changes that they were told.
+/// The mailboxes of the actors that run on this node, and a count of the changes of other nodes
+/// that those actors were told of.
 #[derive(Default)]
 pub struct Running(Mutex<State>);
 
@@ -38,21 +41,21 @@ struct State {
 }
 
 impl Running {
-    /// Adds the actor of `group` to those that are told of changes. This must precede the actor's
-    /// first look at the other nodes, or it could miss a change.
+    /// Adds the actor of `group` to those that are told when another node changes. This must happen
+    /// before the actor first reads the other nodes' states, or it could miss a change.
     pub fn enter(&self, group: GroupId, mailbox: MailboxRef<Inbound>) {
         self.0.lock().mailboxes.insert(group, mailbox);
     }
 
-    /// Stops telling the actor of `group` of changes. Returns the number of changes of which it was
-    /// told, or is about to be.
+    /// Stops telling the actor of `group` when another node changes. Returns the number of changes
+    /// that the actor was told of, or is about to be.
     pub fn leave(&self, group: GroupId) -> u64 {
         let mut state = self.0.lock();
         state.mailboxes.remove(&group);
         state.changes.count
     }
 
-    /// The peers' changes so far.
+    /// A copy of the record of the other nodes' changes so far.
     pub fn changes(&self) -> PeerChanges {
         self.0.lock().changes.clone()
     }

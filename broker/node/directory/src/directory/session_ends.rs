@@ -7,6 +7,10 @@
 //! ```
 //!
 //! Until a queue has applied the end, it keeps the session's consumers and unsettled deliveries.
+//!
+//! A *notice* tells one queue that one session has ended. A *retry* is one call of
+//! `Directory::retry_session_ends`, about once a second. A session's *window* limits how many of
+//! its notices are under way at a time.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,14 +23,16 @@ use super::{Directory, FANOUT_WIDTH, SessionEvent};
 
 /// The maximum number of pending "session ended" notices.
 const PENDING_ENDS_MAX: usize = 65_536;
-/// The longest pause between two repetitions of a notice, in retries. Until it is reached, a notice
-/// is repeated at its first, second and fourth retry, and so on.
+/// The longest pause between two repetitions of a "session ended" notice, in retries (about a
+/// second each). Until that pause is reached, a notice is repeated at its first, second and fourth
+/// retry, and so on.
 const RETRIES_PAUSE_MAX: u32 = 8;
-/// How many notices of one session may be under way at a time. The window is small because few
-/// clients wait for these notices, while other clients' commands wait behind them.
+/// How many "session ended" notices of one session may be under way at a time. The window is small
+/// because few clients wait for these notices, while other clients' commands wait behind them.
 const WINDOW: usize = FANOUT_WIDTH / 4;
-/// The age, in retries, at which a notice no longer counts against the [`WINDOW`]: queues that are
-/// down must not keep the session alive in the others.
+/// After this many retries (about a second each), an unacknowledged "session ended" notice no
+/// longer counts against the [`WINDOW`]. Queues that are down must not keep the other queues from
+/// learning of the end.
 const STALLED_AGE: u8 = 2;
 
 /// A "session ended" notice: the queue that it is for, and the session.
@@ -39,15 +45,16 @@ pub(super) struct PendingEnds(Mutex<Notices>);
 #[derive(Default)]
 struct Notices {
     sent: BTreeMap<PendingEnd, SentNotice>,
-    /// For each session that has used more than [`WINDOW`] queues: those that were not told yet. No
-    /// list is empty.
+    /// For each ended session that has used more than [`WINDOW`] queues: the queues that were not
+    /// told of its end yet. No list is empty.
     waiting: BTreeMap<SessionId, VecDeque<GroupId>>,
 }
 
-/// How long a sent notice has waited for its acknowledgement.
+/// How long a "session ended" notice has waited for the queue's acknowledgement.
 #[derive(Default)]
 struct SentNotice {
-    /// The number of retries since the notice may last have been lost.
+    /// The number of retries since the notice was first sent, or since a connection between nodes
+    /// was last reset.
     retries: u32,
     /// The number of retries since the notice was first sent.
     age: u8,
@@ -70,11 +77,12 @@ impl SentNotice {
 struct Removal {
     /// Whether no other notice is pending for the same queue.
     was_last_of_queue: bool,
-    /// The session's waiting queue that takes the notice's place in the window.
+    /// The next queue to tell of the session's end, now that the acknowledged notice has left the
+    /// window.
     next_queue: Option<GroupId>,
 }
 
-/// The notices that one retry sends.
+/// The "session ended" notices that one periodic retry has to send.
 #[derive(Default)]
 struct Retry {
     /// The notices to send again, sorted by queue.
@@ -108,7 +116,8 @@ impl Notices {
 }
 
 impl PendingEnds {
-    /// Adds a notice, unless [`PENDING_ENDS_MAX`] are pending.
+    /// Records that a queue has yet to acknowledge the end of a session, unless
+    /// [`PENDING_ENDS_MAX`] such notices are pending already.
     fn insert(&self, group: GroupId, session: SessionId) {
         let mut notices = self.0.lock();
         if notices.sent.len() < PENDING_ENDS_MAX {
@@ -116,12 +125,12 @@ impl PendingEnds {
         }
     }
 
-    /// Whether a notice for the queue is pending.
+    /// Whether the queue has yet to acknowledge the end of any session.
     pub(super) fn has_any(&self, group: GroupId) -> bool {
         self.0.lock().sessions_of(group).next().is_some()
     }
 
-    /// Makes the next retry repeat all notices, because some may have been lost.
+    /// Makes the next retry repeat all "session ended" notices, because some may have been lost.
     pub(super) fn reset_backoff(&self) {
         let mut notices = self.0.lock();
         for notice in notices.sent.values_mut() {
@@ -210,7 +219,7 @@ impl Directory {
         self.unwatch(group, session);
     }
 
-    /// Sends a queue's pending notices to its new leader.
+    /// Sends a queue's unacknowledged "session ended" notices again, to its new leader.
     pub(super) fn resend_session_ends(&self, group: GroupId) {
         let sessions: Vec<SessionId> = self.pending_ends.0.lock().sessions_of(group).collect();
         if !sessions.is_empty() {
@@ -289,8 +298,8 @@ impl Directory {
         }
     }
 
-    /// Ends a failed local session, which can no longer list its queues, in all queues that it
-    /// watches.
+    /// Closes a session of this node that has panicked, and so can no longer list its queues. Tells
+    /// all queues whose leader changes it has subscribed to that it has ended.
     pub fn end_failed_session(&self, session: SessionId) {
         self.close_session(session);
         let watched_groups: Vec<GroupId> = self

@@ -1,4 +1,5 @@
-//! The nodes whose disks are [sick](warren_cluster::disk_health), as they have said themselves.
+//! Records which nodes have [sick](warren_cluster::disk_health) disks, according to their own
+//! reports. A disk is *sick* if it hangs, or is far slower than the disks of a majority.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +10,8 @@ use warren_cluster::group::Event;
 use super::{Directory, Inbound};
 
 impl Directory {
-    /// The evidence against the node's disk. `None` if the disk is well, or the node cannot be
-    /// reached.
+    /// The evidence that the node's disk hangs or is far too slow. `None` if the disk is well, or
+    /// the node cannot be reached.
     pub fn sickness(&self, node: NodeId) -> Option<Sickness> {
         self.sick.read().get(&node).copied()
     }
@@ -21,21 +22,22 @@ impl Directory {
         self.sickness(node).is_some()
     }
 
-    /// The event that tells a group which nodes are sick now.
+    /// The event that tells a Raft group which nodes now have a disk that hangs or is far too slow.
     pub fn sick_nodes_event(&self) -> Event {
         let sick = self.sick.read();
         Event::SickNodes(sick.keys().copied().collect())
     }
 
-    /// The reachable nodes whose disks are well. This node is among them, unless it is sick.
+    /// The reachable nodes whose disks neither hang nor are far too slow. That includes this node,
+    /// if its own disk is well.
     pub fn healthy(&self) -> Vec<NodeId> {
         let mut nodes = self.reachable();
         nodes.retain(|node| !self.is_sick(*node));
         nodes
     }
 
-    /// Replaces the sick nodes, and tells the running replicas of each change. Returns the nodes
-    /// that were sick before.
+    /// Replaces the set of nodes whose disks hang or are far too slow, and tells the running
+    /// replicas of each change. Returns the previous set.
     pub fn set_sick_nodes(&self, nodes: BTreeMap<NodeId, Sickness>) -> BTreeMap<NodeId, Sickness> {
         let mut sick = self.sick.write();
         let before = std::mem::replace(&mut *sick, nodes.clone());
@@ -44,8 +46,9 @@ impl Directory {
         for node in nodes.keys() {
             if !before.contains_key(node) {
                 self.running.tell(|| Inbound::DrainChanged(*node));
-                // The sick node's threads may be blocked. The sessions then have to wake its
-                // dormant followers.
+                // The sick node's threads may be blocked, so that it cannot hand its queues over.
+                // With the leader forgotten, the sessions ask the other replicas who leads, which
+                // wakes the dormant ones.
                 self.clear_leaderships_of(*node);
             }
         }

@@ -1,5 +1,9 @@
 //! The events of changes of the metadata. The node that has asked for a change publishes them,
 //! because only it knows the user.
+//!
+//! An *effect* is what the metadata's state machine reports when it has applied a change. A
+//! *catalog* is a snapshot of the metadata, and is *published* when the rest of the node can see
+//! it. An *inbox* is an internal queue of MQTT.
 
 use std::collections::BTreeSet;
 
@@ -19,13 +23,14 @@ use super::{AUTHOR, Events, fields, fields_with, pid};
 pub enum Author {
     User(UserName),
     Broker,
-    /// The request was given up before it was applied.
+    /// The author is no longer known, because the request was given up before it was applied.
     Unknown,
     /// A request of another node, which publishes the events itself.
     OtherNode,
 }
 
-/// Collects the metadata machine's effects until the catalog that has them is published.
+/// Collects what applied metadata changes have done, to report it as events once the node's view of
+/// the metadata shows those changes.
 #[derive(Default)]
 pub struct Changes {
     /// The effects of the request that is being applied, whose author is not known yet.
@@ -54,8 +59,8 @@ impl Changes {
         }
     }
 
-    /// Reports the events of the changes that have led from the catalog `before` to the published
-    /// one.
+    /// Publishes the events for the collected changes, which have led from the metadata `before` to
+    /// the node's current view.
     pub fn report(&mut self, events: &Events, before: &Catalog) {
         let after = &*events.view.catalog();
         let mut compared = ComparedParts::default();
@@ -80,7 +85,7 @@ impl Changes {
     }
 }
 
-/// Turns the effects of one request into events.
+/// Turns what one request has changed in the metadata into events.
 struct ChangeReporter<'a> {
     events: &'a Events,
     /// The previously published catalog.
@@ -121,7 +126,8 @@ impl ChangeReporter<'_> {
     /// Reports the events that follow from one effect of the metadata's machine.
     fn report_effect(&mut self, effect: &Effect) {
         match effect {
-            // Every node adds settings to its history, whoever publishes their events.
+            // Every node adds changed settings to the console's history, whichever node publishes
+            // their events.
             Effect::SettingChanged(change) => self.report_setting(change),
             _ if self.author.is_none() => {}
             Effect::QueueDeclared(queue) if queue.is_listed() => {
@@ -153,15 +159,16 @@ impl ChangeReporter<'_> {
         }
     }
 
-    /// Whether `queue` has been deleted since the previous catalog, and only stays until its
-    /// targets have its dead letters.
+    /// Whether `queue` was deleted since the previous snapshot of the metadata, and only stays
+    /// until it has forwarded its dead-lettered messages.
     fn has_just_ended(&self, queue: &Queue) -> bool {
         let previous = self.before.queue_by_group(queue.group);
         let had_ended = previous.is_some_and(|previous| previous.is_ended());
         queue.is_ended() && !had_ended
     }
 
-    /// Reports the nodes that only one of the two catalogs has, unless that was done already.
+    /// Publishes `node.deleted` and `node.added` for the nodes that only the old or only the new
+    /// metadata have, unless that was done already.
     fn report_deleted_and_added_nodes(&mut self) {
         if self.compared.nodes {
             return;
@@ -214,7 +221,8 @@ impl ChangeReporter<'_> {
         self.publish_table("queue.deleted", || fields(queue_identity(queue)));
     }
 
-    /// Publishes the event `key` for a binding. The bindings of inboxes are internal, and get none.
+    /// Publishes the event `key` for a binding. Bindings to MQTT inboxes are internal, and get no
+    /// event.
     fn report_binding(&self, key: &str, binding: &Binding) {
         if leads_to_inbox(binding, self.before) || leads_to_inbox(binding, self.after) {
             return;
@@ -377,7 +385,8 @@ impl ChangeReporter<'_> {
         );
     }
 
-    /// Reports the vhost's queues to which other policies apply now, unless that was done already.
+    /// Publishes an event for each of the vhost's queues whose effective policies have changed,
+    /// unless that was done already.
     fn report_policies_of_queues(&mut self, vhost: &VhostName) {
         const UPDATED: &str = "queue.policy.updated";
         const CLEARED: &str = "queue.policy.cleared";
@@ -414,7 +423,8 @@ impl ChangeReporter<'_> {
     }
 }
 
-/// Whether the destination of `binding` is an inbox in `catalog`.
+/// Whether the destination of `binding` is an inbox in `catalog`: the internal queue through which
+/// a node's clean MQTT sessions get messages.
 fn leads_to_inbox(binding: &Binding, catalog: &Catalog) -> bool {
     match &binding.destination {
         Destination::Queue(name) => catalog

@@ -5,9 +5,13 @@
 //!  tracked in the metadata ─▶ created is published ─▶ closed is published ─▶ confirmed ─▶ no longer tracked
 //! ```
 //!
-//! So a connection that has ended and is still tracked may lack its last event. Its own node
-//! reports it, or, if that was given up, the metadata's leader. An end may be reported more than
-//! once.
+//! A connection is *tracked* while the metadata have a record of it. So a connection that has ended
+//! and is still tracked may lack its last event. Its own node reports the end. If the cluster has
+//! *given up* the connection, because its node counts as down, the metadata's leader does. An end
+//! may be reported more than once.
+//!
+//! A *round* is one batch of metadata changes and events. The *shell* is the task that does the
+//! tracker's IO.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -20,22 +24,24 @@ use warren_proto::record::SessionId;
 
 use super::{CONNECTION_CLOSED, Event, Transition, count_dropped, fields_with, pid};
 
-/// The most connections that one change adds, and removes. That is about 100 KB, which delays no
-/// other change.
+/// The most connections that one metadata change adds, and also the most that it removes. That is
+/// about 100 KB, small enough not to delay other changes.
 const CHANGE_LEN_MAX: usize = 512;
 
-/// This node's part in tracking connections. It does no IO: it plans [`Round`]s, which its shell
-/// performs one after the other.
+/// This node's part in making sure that each `connection.created` event is followed by
+/// `connection.closed`. It does no IO: it plans [`Round`]s of metadata changes and events, which
+/// its caller carries out one after the other.
 #[derive(Debug)]
 pub struct Tracker {
     process: NodeIncarnation,
     /// The connections whose end this node has published, by the sequence numbers of the publishes.
     unconfirmed: BTreeMap<u64, SessionId>,
-    /// The connections whose end is confirmed. The next round removes them from the metadata.
+    /// The connections whose `connection.closed` event is confirmed. The next plan removes them
+    /// from the metadata.
     finished: Vec<SessionId>,
 }
 
-/// What the [`Tracker`] needs to know to plan a round.
+/// What the [`Tracker`] needs to know to plan its next metadata changes and events.
 pub struct Facts<'a> {
     pub catalog: &'a Catalog,
     pub now_ms: u64,
@@ -43,18 +49,18 @@ pub struct Facts<'a> {
     pub is_bound: bool,
     /// Whether this node leads the metadata.
     pub leads: bool,
-    /// Tracked sessions of this incarnation that were found to have ended before `events` were
-    /// taken.
+    /// The sessions of this process that the metadata still record as open connections, but that
+    /// were found to have ended before `events` were taken.
     pub ended: Vec<SessionId>,
-    /// Connections that were found open before `events` were taken, and whose start may not be
-    /// among any events.
+    /// Connections that were found open before `events` were taken, and for whose start there may
+    /// be no event.
     pub open: Vec<(SessionId, TrackedConnection)>,
-    /// The whole backlog.
+    /// All events that wait to be published.
     pub events: Vec<Event>,
 }
 
-/// One batch of the tracker's work. The shell first has all `changes` applied to the metadata, and
-/// then publishes the `events`.
+/// One batch of the connection tracker's work. The caller first has all `changes` applied to the
+/// metadata, and then publishes the `events`.
 #[derive(Debug, Default)]
 pub struct Round {
     pub changes: Vec<Change>,
@@ -70,8 +76,9 @@ impl Tracker {
         }
     }
 
-    /// Plans the next round: which connections the metadata must begin or cease to track, and which
-    /// events to publish. Those include the missing ends of tracked connections.
+    /// Plans which connections the metadata must begin or cease to record, and which events to
+    /// publish. The events include `connection.closed` for recorded connections that have ended
+    /// without one.
     pub fn plan(&mut self, facts: Facts<'_>) -> Round {
         let catalog = facts.catalog;
         let mut unreported_ends = self.find_unreported_ends(&facts);
@@ -120,8 +127,9 @@ impl Tracker {
         }
     }
 
-    /// The tracked connections that this node must finish with, and whose end it has not published.
-    /// If no queue is bound for the ends, that includes those that are still open.
+    /// The connections that the metadata still record, that this node is responsible for, and whose
+    /// `connection.closed` it has not published. If no queue is bound for that event, this includes
+    /// connections that are still open, so that their records are removed.
     fn find_unreported_ends(&self, facts: &Facts<'_>) -> BTreeSet<SessionId> {
         let mut sessions: BTreeSet<SessionId> = if facts.is_bound {
             facts.ended.iter().copied().collect()
@@ -155,8 +163,8 @@ impl Tracker {
         }
     }
 
-    /// Notes that the publishes with these sequence numbers may be lost. The ends of connections
-    /// among them are reported again.
+    /// Notes that the publishes with these sequence numbers may be lost. Any `connection.closed`
+    /// events among them will be published again.
     pub fn on_lost(&mut self, numbers: RangeInclusive<u64>) {
         self.unconfirmed
             .retain(|number, _| !numbers.contains(number));

@@ -14,12 +14,13 @@ use super::metrics::{
 };
 use super::session::{ChannelReport, SessionReport, Tally};
 
-/// How many login sources are counted separately. All further ones share one entry per protocol.
+/// For how many combinations of protocol, address and user the logins are counted separately. All
+/// further ones share one entry per protocol.
 const SOURCES_MAX: usize = 1_000;
 
-/// The number of connections on a node above which each device only has counters and rates. Its
-/// history and its counts by exchange and queue would take half as much memory as all the rest of
-/// its connection.
+/// On a node with more connections than this, each client with a client id (as in MQTT) only has
+/// counters and rates. Its history and its counts by exchange and queue would take half as much
+/// memory as all the rest of its connection.
 const DETAILED_MAX: usize = 1_000;
 
 /// Statistics of this node's client connections.
@@ -60,7 +61,8 @@ pub(super) struct Connection {
     /// The client's IP address.
     pub(super) address: String,
     protocol: &'static str,
-    /// Whether the connection keeps a history. Devices do not, above [`DETAILED_MAX`] connections.
+    /// Whether the connection's statistics keep a history. Those of clients with a client id do
+    /// not, on a node with more than [`DETAILED_MAX`] connections.
     retention: Retention,
     /// Empty until the client has logged in.
     pub(super) vhost: VhostName,
@@ -136,8 +138,8 @@ pub(super) struct Vhost {
 }
 
 impl Vhost {
-    /// Adds a connection's report. The vhost has counted `counted_traffic` for that connection so
-    /// far.
+    /// Adds a connection's report to the vhost's totals. The report's traffic is cumulative, and
+    /// `counted_traffic` is the part of it that the totals already include.
     fn add_report(
         &mut self,
         report: &SessionReport,

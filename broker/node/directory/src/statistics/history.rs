@@ -95,7 +95,7 @@ pub(super) enum Retention {
 pub struct Clock {
     /// The number of whole sample intervals since 1970.
     pub tick: u64,
-    /// The length of a tick.
+    /// The length of a sample interval.
     pub interval_ms: u64,
 }
 
@@ -122,7 +122,8 @@ pub(super) struct TimeSeries<T> {
     /// One entry per field of `T`, or empty before the first change. A ring is allocated when its
     /// field first changes.
     rings: Vec<Option<Box<Ring>>>,
-    /// Each field's change at `changed_tick`, if the series keeps no rings.
+    /// Each field's change at `changed_tick`. Only set if the series keeps no history, but only
+    /// rates.
     latest_changes: Box<[f32]>,
 }
 
@@ -265,8 +266,8 @@ impl Span {
         (age_s > 0 && samples <= SAMPLES_MAX).then_some(Self { age_s, incr_s })
     }
 
-    /// Shortens the range to its share of [`LIST_SAMPLES_MAX`] in a list of `rows` rows, but not
-    /// below one interval.
+    /// Shortens the range of samples so that a list of `rows` rows stays within
+    /// [`LIST_SAMPLES_MAX`] samples in all. The range stays at least one interval long.
     fn for_rows(self, rows: usize) -> Self {
         let intervals = (LIST_SAMPLES_MAX / rows.max(1) as u64).max(1);
         Self {
@@ -380,8 +381,8 @@ pub struct Reading<T> {
     pub samples: Vec<Sample<T>>,
 }
 
-/// A field of a reading in the HTTP API. Only one with samples allocates, because lists have
-/// thousands of them.
+/// The value of one statistic's field in the HTTP API's JSON. Only `Samples` allocates, because a
+/// listing has thousands of such fields.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Field {

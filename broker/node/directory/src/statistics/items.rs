@@ -3,6 +3,9 @@
 //! A channel collects [`Items`] between reports, and the node adds them to its own. Both are
 //! bounded: beyond the limit, new combinations are not itemized. Totals are counted elsewhere and
 //! are always complete.
+//!
+//! An *item* is an exchange, a queue, or a *route*: a pair of an exchange and a queue that it has
+//! routed to.
 
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
@@ -12,7 +15,7 @@ use warren_model::name::ExchangeName;
 
 use super::metrics::{Messages, MetricGroup as _};
 
-/// The number of entries in all [`Items`] that share the limit `MAX`.
+/// Counts the entries of several [`Items`], to keep their total within the limit `MAX`.
 #[derive(Debug, Default)]
 pub(super) struct Quota<const MAX: usize> {
     used: usize,
@@ -24,7 +27,8 @@ pub(super) type SessionQuota = Quota<4_096>;
 pub(super) type NodeQuota = Quota<100_000>;
 
 impl<const MAX: usize> Quota<MAX> {
-    /// Returns the entries of `items` to the quota. The caller then drops `items`.
+    /// Subtracts the entries of `items` from the count, so that other entries can be added. The
+    /// caller then drops `items`.
     pub(super) fn release(&mut self, items: &Items) {
         self.used = self.used.saturating_sub(items.counters.len());
     }
@@ -42,7 +46,8 @@ pub enum Item {
 }
 
 impl Item {
-    /// Whether the exchange and queue that this item names exist, and the queue is listed.
+    /// Whether the exchange and queue that this item names exist, and the queue is shown in
+    /// listings.
     pub fn is_visible(&self, vhost: &str, catalog: &Catalog) -> bool {
         let has_exchange = |name: &str| name.is_empty() || catalog.exchange(vhost, name).is_some();
         let has_queue = |group| {

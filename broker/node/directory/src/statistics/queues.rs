@@ -1,7 +1,8 @@
 //! Statistics of the queues that this node leads, per queue and in total.
 //!
 //! A replica without a leader reports too. The totals include it once it is chosen as the queue's
-//! stand-in.
+//! *stand-in*: the replica whose counts are shown while the queue has no leader. A *dormant* queue
+//! is an idle one without a running actor. A queue is *listed* if operators see it in listings.
 
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
@@ -20,8 +21,8 @@ use super::history::{Retention, TimeSeries};
 use super::metrics::{DeadLettered, Disk, Lengths, Messages, MetricGroup, QueueGauges};
 use super::session::ReportThrottle;
 
-/// On a node that reports for more queues than this, the dormant ones keep no history. It takes
-/// more memory than they do.
+/// On a node that has statistics for more queues than this, idle (dormant) queues keep no history
+/// of them. A history takes more memory than such a queue itself.
 const HISTORIES_MAX: usize = 1_000;
 
 /// The statistics that a queue's leader reports, or a replica that has no leader.
@@ -31,8 +32,10 @@ pub struct QueueReport {
     pub messages: Messages,
     pub lengths: Lengths,
     pub gauges: QueueGauges,
+    /// Accounts for every message that the queue has accepted: it is still there, or has left for
+    /// some reason.
     pub balance: Balance,
-    /// Dead letters by reason, since this replica started.
+    /// The number of messages that were dead-lettered since this replica started, by reason.
     pub dead_lettered: DeadLettered,
     /// The queue's dead-letter strategy; `None` without a dead-letter exchange.
     pub strategy: Option<DeadLetterStrategy>,
@@ -61,7 +64,7 @@ pub struct Turnover {
 }
 
 impl Turnover {
-    /// Adds what has happened in a queue between its `old` and its `new` balance.
+    /// Adds the messages that have entered and left a queue between its `old` and its `new` counts.
     fn advance(&mut self, old: &Balance, new: &Balance) {
         self.taken_in += new.taken_in.saturating_sub(old.taken_in);
         for (exit, count) in new.gone.iter() {
@@ -84,10 +87,10 @@ pub(super) struct Queues {
     pub(super) vhosts: FxHashMap<VhostName, QueueTotals>,
     /// The queues that have reported that they have no leader.
     pub(super) leaderless: FxHashSet<GroupId>,
-    /// The queues that the next sample looks at. No periodic work goes through the others.
+    /// The queues that the next sample has to visit. The other queues cost no periodic work.
     to_sample: FxHashSet<GroupId>,
-    /// The queues whose [`WatchedState`] has changed since it was last asked for, each with what it
-    /// was then.
+    /// The queues whose [`WatchedState`] has changed since the last call of `take_queue_changes`,
+    /// each with its state before the change.
     changed: FxHashMap<GroupId, WatchedState>,
     /// The totals over all vhosts.
     pub(super) totals: QueueTotals,
@@ -134,7 +137,8 @@ pub(super) struct QueueState {
     pub(super) lengths: TimeSeries<Lengths>,
     /// The queue's latest report.
     pub(super) last: QueueReport,
-    /// Whether this node reports for the queue, as its leader or its stand-in.
+    /// Whether this node's statistics count the queue: as its leader, or as the best replica while
+    /// it has no leader.
     pub(super) is_chosen: bool,
     is_dormant: bool,
 }
@@ -197,8 +201,9 @@ impl QueueState {
     }
 }
 
-/// Whether statistics are kept for `queue`. A hidden queue has them only if its messages are on
-/// their way to clients' queues.
+/// Whether statistics are kept for `queue`. A queue that clients cannot see has them only if its
+/// messages are on their way to clients' queues: that of a delayed exchange, or a deleted queue
+/// that still forwards dead letters.
 fn has_statistics(queue: &Queue) -> bool {
     !queue.is_hidden() || queue.is_delay() || queue.is_ended()
 }
@@ -229,7 +234,8 @@ impl Queues {
         } else {
             self.leaderless.insert(queue.group);
         }
-        // A message that leaves a delayed exchange is no dead letter to its users.
+        // Messages leave a delayed exchange's queue by dead-lettering, but users do not see them as
+        // dead letters, so that queue is left out.
         if report.leads() && !queue.is_delay() {
             self.messages.replace(&previous.messages, &report.messages);
             self.disk.replace(&previous.disk, &report.disk);
@@ -332,8 +338,8 @@ impl Statistics {
         self.queues.lock().leaderless.iter().copied().collect()
     }
 
-    /// Makes this node list a dormant queue with the statistics in `report`. If that is `None`, the
-    /// node no longer lists the queue.
+    /// Makes this node report for an idle (dormant) queue, with the statistics in `report`. If
+    /// `report` is `None`, the node no longer reports for the queue.
     pub fn list_dormant(&self, queue: &Arc<Queue>, report: Option<QueueReport>) {
         let mut queues = self.queues.lock();
         queues.forget(queue.group);
@@ -349,7 +355,8 @@ impl Statistics {
         }
     }
 
-    /// Notes that a queue is dormant, and its latest metadata.
+    /// Records that a queue has become dormant (idle, without an actor), and stores its latest
+    /// metadata.
     pub fn note_dormant(&self, queue: &Arc<Queue>) {
         self.queues.lock().update(queue.group, |state| {
             state.queue = queue.clone();
@@ -378,15 +385,15 @@ impl Statistics {
             if !queue.is_delay() && !queue.is_inbox() {
                 self.clients.lock().all.churn.now.queue_deleted += 1;
             }
-            // The metadata can remove a queue without telling its machine, which then does not
-            // count the messages as gone.
+            // The metadata can remove a queue without telling its state machine, which then does
+            // not count its messages as gone. So they are counted here.
             self.queues.lock().turnover.gone[Exit::Deleted as usize] += report.lengths.messages;
         }
         self.queues.lock().forget(queue.group);
     }
 
-    /// Sets whether this node's replica is the stand-in that reports for a queue without a leader.
-    /// If the replica has become the leader meanwhile, it reports in any case.
+    /// Sets whether the counts of this node's replica are the ones shown while the queue has no
+    /// leader. If the replica has become the leader meanwhile, they are shown in any case.
     pub fn choose(&self, group: GroupId, is_chosen: bool) {
         self.queues.lock().update(group, |state| {
             state.is_chosen = is_chosen || state.last.leads();
@@ -394,7 +401,8 @@ impl Statistics {
     }
 }
 
-/// Reports a queue's statistics while its replica is the leader, or has none.
+/// Passes one queue replica's statistics to the node's, while the replica is the leader or knows of
+/// no leader.
 pub struct Reporter {
     statistics: Arc<Statistics>,
     throttle: ReportThrottle,
@@ -430,8 +438,9 @@ impl Reporter {
         }
     }
 
-    /// Reports what a replica without a leader knows, so that it can become the queue's stand-in.
-    /// It becomes that at once if it `is_alone`, because no other replica can be a better one.
+    /// Reports the statistics of a replica that has no leader, so that it can be chosen to stand in
+    /// for the leader in listings. It is chosen at once if it `is_alone`, because no other replica
+    /// can be a better one.
     pub fn offer(&mut self, queue: &Arc<Queue>, mut report: QueueReport, is_alone: bool) {
         if !has_statistics(queue) {
             return;

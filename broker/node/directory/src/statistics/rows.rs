@@ -4,6 +4,9 @@
 //! Vhosts, exchanges and totals have a row on each node, which are to be added up with
 //! [`Reading::add`]. A queue has a row on the node that leads it, a connection on the one that
 //! serves it.
+//!
+//! A *row* is the statistics of one such object. A *span* is a range of past samples that a request
+//! asks for.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -116,7 +119,8 @@ pub struct QueueMetrics {
     /// The `timestamp` property of the head message, if it has one.
     #[serde(skip_serializing_if = "is_default")]
     pub head_timestamp: Option<u64>,
-    /// `None` from a leader. From another replica: the index of the last entry that it has applied.
+    /// `None` if these statistics come from the queue's leader. If they come from another replica:
+    /// the index of the last log entry that it has applied.
     #[serde(skip_serializing_if = "is_default")]
     pub stand_in_at: Option<u64>,
 }
@@ -255,7 +259,8 @@ impl Statistics {
         self.read_queues(groups, |state| QueueMetrics::read(state, clock, spans))
     }
 
-    /// The queues that this node leads or stands in for, each with its latest report.
+    /// The queues that this node reports for, as their leader or in place of a missing leader, each
+    /// with its latest report.
     pub fn queue_reports(&self) -> Vec<(Arc<Queue>, QueueReport)> {
         let groups = self.select_queues(|state| state.is_chosen);
         self.read_queues(&groups, |state| (state.queue.clone(), state.last))

@@ -1,5 +1,9 @@
 //! Per-connection counters: plain integers that the connection owns and reports about once a second
 //! while active.
+//!
+//! A *tally* is a set of such counters. A *route* is a pair of an exchange and a queue that it has
+//! routed to. A *bundle* is the messages that a publisher of the stream protocol sends together,
+//! with one confirm.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -99,7 +103,8 @@ impl Tally {
 pub struct SessionReport {
     /// The label of the protocol in metrics.
     pub protocol: &'static str,
-    /// Whether the client has a client id, as devices do. They come in great numbers.
+    /// Whether the client has a client id, as in MQTT. Such clients come in great numbers, so a
+    /// busy node keeps fewer statistics for them.
     pub is_device: bool,
     pub user: UserName,
     pub vhost: VhostName,
@@ -147,7 +152,7 @@ impl SessionTally {
         self.next.get_or_insert_default()
     }
 
-    /// Keeps the unreported counts of a closed channel.
+    /// Moves the counts that a closed channel has not reported yet into the session's next report.
     pub fn end_channel(&mut self, mut channel: ChannelTally) {
         let (_, items) = channel.take(self);
         self.quota.release(&items);
@@ -169,7 +174,8 @@ impl SessionTally {
             || has_closed_channel
     }
 
-    /// Takes the report, after [`ChannelTally::report`] of each channel, and begins the next one.
+    /// Takes the collected report, and begins the next one. [`ChannelTally::report`] must have been
+    /// called for each channel before.
     pub fn take_report(&mut self, traffic: Traffic, send_pend: u64) -> SessionReport {
         self.quota = SessionQuota::default();
         self.reported_traffic = traffic;
@@ -186,13 +192,13 @@ impl SessionTally {
 #[derive(Debug, Default)]
 pub struct ChannelTally {
     pub has_published: bool,
-    /// The number of coming confirms that are not counted, because they are for commands that the
-    /// client does not see as publishes.
+    /// The number of expected confirms to leave out of the statistics, because they are for
+    /// commands that the client does not see as publishes.
     pub uncounted_confirms: usize,
     /// Attributes confirms to exchanges. Each entry is the first sequence number of consecutive
     /// publishes to one exchange; the last entry is the current exchange.
     exchanges: VecDeque<(u64, ExchangeName)>,
-    /// The unconfirmed bundles, by ascending sequence number.
+    /// The batches of stream messages that wait for their confirm, by ascending sequence number.
     bundles: VecDeque<UnconfirmedBundle>,
     /// The counts since the last report; `None` if nothing was counted.
     deltas: Option<Box<Deltas>>,
@@ -203,7 +209,8 @@ pub struct ChannelTally {
 struct UnconfirmedBundle {
     /// The sequence number of the bundle's confirm.
     number: u64,
-    /// How many messages the bundle has beside the one that its confirm counts.
+    /// The number of the batch's messages minus one: the confirm itself is counted like that of a
+    /// single publish.
     further_messages: u64,
 }
 
@@ -286,8 +293,9 @@ impl ChannelTally {
         }
     }
 
-    /// Counts a bundle of `message_count` messages for `stream`, as publishes to the default
-    /// exchange. The messages have `bytes` together, and one confirm with the number `confirm`.
+    /// Counts a batch of `message_count` messages for `stream`, as publishes to the default
+    /// exchange. The messages have `bytes` together, and share one confirm with the sequence number
+    /// `confirm`.
     pub fn append(
         &mut self,
         session: &mut SessionTally,
@@ -388,9 +396,9 @@ impl ChannelTally {
     }
 }
 
-/// A channel's counts since its last report. A message is counted once, for the most recently used
-/// exchange and targets, or queue, so that the usual message needs no lookup. A flush adds these
-/// counts to all sums.
+/// A channel's counts since its last report. A message is first counted in one place only: for the
+/// most recently used exchange and target queues, or the most recently used queue. So the usual
+/// message needs no lookup. A *flush* adds those counts to the sums of the channel and the session.
 #[derive(Debug, Default)]
 struct Deltas {
     /// The sum of all flushed counts.

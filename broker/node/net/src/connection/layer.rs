@@ -14,27 +14,28 @@ use warren_session::session::describe::ConnectionInfo;
 
 /// Maximum number of slices in one vectored write.
 pub(super) const SLICES_MAX: usize = 64;
-/// The most consecutive reads of a layer that yield no data. The second one finds the socket empty,
-/// unless it is flooded.
+/// How many times in a row a layer reads from below without getting data for the protocol, before
+/// it returns `WouldBlock`. The second read finds the socket empty, unless the client floods it.
 pub(super) const EMPTY_READS_MAX: usize = 2;
 
-/// Transforms the bytes of one connection. Like a socket that does not block, it fails with
-/// `WouldBlock` if it must wait.
+/// Transforms the bytes of one connection, as TLS and WebSocket do. Like a non-blocking socket, a
+/// layer fails with `WouldBlock` if it must wait.
 pub trait Layer {
-    /// Reads from below, and appends all that it can decode to `input`: nothing wakes the
-    /// connection for bytes that a layer holds back. Returns how many bytes it has appended; 0 at
-    /// the end of the input.
+    /// Reads from the layer or socket `below`, and appends all that can be decoded to `input`. A
+    /// layer must not hold decodable bytes back, because nothing would wake the connection for
+    /// them. Returns how many bytes were appended; 0 at the end of the input.
     ///
     /// # Errors
     /// `WouldBlock` if there is nothing to append yet. Any other error ends the input, except for
     /// `Interrupted`.
     fn read(&mut self, below: Stack<'_>, input: &mut BytesMut) -> io::Result<usize>;
 
-    /// Writes the layer's own pending bytes and a first part of `output`, which may be empty.
-    /// Returns the length of that part only when the operating system has all of its encoding,
-    /// because a delivery counts as sent by these bytes. Until then, each call has an output that
-    /// begins with the same bytes. Returns 0 if neither this layer nor one below has anything to
-    /// write.
+    /// Writes the layer's own pending bytes and a prefix of `output`, which may be empty.
+    ///
+    /// Returns the length of that prefix only once the operating system has accepted all of its
+    /// encoded form, because the session counts a delivery as sent by this length. Until then, the
+    /// caller passes an `output` that begins with the same bytes. Returns 0 if neither this layer
+    /// nor one below has anything to write.
     ///
     /// # Errors
     /// `WouldBlock` if the socket is full. Any other error ends the output, except for
@@ -48,7 +49,8 @@ pub trait Layer {
     /// Prepares the session of a new connection.
     fn on_accepted(&self, _session: &mut Session) {}
 
-    /// Tells the session what the layer has learned from its reads.
+    /// Tells the session what the layer has learned from its reads, such as the result of a
+    /// handshake.
     fn report(&mut self, _session: &mut Session) {}
 
     /// Adds what the layer knows to the connection's entry in listings.

@@ -3,8 +3,8 @@
 //!
 //! Some client libraries report an error if the node closes first. And if the node closed the
 //! socket while frames of the client's other threads are unread, the operating system would reset
-//! the connection, and the client might never read the answer. The same holds for the reason that
-//! the node gives when it closes first.
+//! the connection, and the client might never read the answer. So the node also waits after it has
+//! closed a connection itself, or the client might never read the reason.
 //!
 //! The connection's actor has stopped by then and has released everything else.
 

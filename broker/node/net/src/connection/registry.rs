@@ -19,8 +19,8 @@ use super::{AlarmsChanged, ConnectionActor, Describe};
 
 /// A connection that does not answer within this time is missing in the listing.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of connections that are asked for their state at a time, so that the queues on their
-/// threads do not wait behind all of them.
+/// How many connections are asked for their state at a time. The limit keeps the queue actors on
+/// the same threads from waiting behind all connections.
 const DESCRIBED_AT_ONCE: usize = 2_048;
 /// How often a node that stops checks whether its connections have ended.
 const CLOSE_POLL: Duration = Duration::from_millis(20);
@@ -37,7 +37,7 @@ pub struct Registry {
     own_sockets: Arc<()>,
 }
 
-/// Counts a socket until it is dropped.
+/// A guard that counts a socket, for the node and for its service, until it is dropped.
 pub(crate) type CountedSocket = [Weak<()>; 2];
 
 impl Registry {

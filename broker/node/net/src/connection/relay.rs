@@ -1,5 +1,6 @@
-//! Hands the socket of a client to whoever relays it to another broker. The actor and its session
-//! stay, so that operators can list and close the connection.
+//! Hands a client's socket to a *relay*, which forwards the connection to another broker that still
+//! has the client's vhost. The actor and its session stay, so that operators can list and close the
+//! connection.
 
 use std::cell::RefCell;
 use std::io;
@@ -40,7 +41,7 @@ pub struct Socket {
     layered: RefCell<Layered>,
 }
 
-/// How far a connection's relay has come.
+/// The state of forwarding a client's connection to another broker.
 #[derive(Default)]
 pub(super) enum State {
     /// The connection is not relayed.
@@ -90,7 +91,7 @@ impl Socket {
     ) -> io::Result<usize> {
         let stream = Rc::clone(&self.layered.borrow().stream);
         loop {
-            // A socket that is always ready must not keep the thread.
+            // A socket that is always ready must not monopolize the thread.
             tokio::task::consume_budget().await;
             stream.ready(interest).await?;
             match attempt() {
@@ -108,8 +109,8 @@ impl Drop for Socket {
 }
 
 impl ConnectionActor {
-    /// Stops the relay if the session asks for that, or dials the other broker once the session is
-    /// ready to be relayed.
+    /// Stops forwarding the client to another broker if the session asks for that. Starts to
+    /// connect to the other broker once the session is ready to be forwarded.
     pub(super) fn update_relay(&mut self, context: &mut Context<Self>) {
         let session = self.core.session_mut();
         if let Some(reason) = session.relay_end.take() {
@@ -134,8 +135,9 @@ impl ConnectionActor {
         }));
     }
 
-    /// Tells the session the result of the dial, and hands the client's socket to the relay if both
-    /// agree. `second_socket` counts the socket to the other broker until the relay ends.
+    /// Tells the session the result of connecting to the other broker. If that has succeeded and
+    /// the session still wants to be forwarded, hands the client's socket to the relay.
+    /// `second_socket` counts the socket to the other broker until the relay ends.
     fn on_dialed(
         &mut self,
         result: Result<Dialed, Refusal>,

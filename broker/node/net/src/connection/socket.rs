@@ -1,5 +1,9 @@
 //! A stream that reports when a client's socket can be read. It can be paused to slow the client
 //! down, and is fair to other connections of the thread.
+//!
+//! Each item of the stream gives the connection a *turn*: one bounded read and its handling. A
+//! connection is *busy* if it read much in its last turn, or has unfinished work. The busy
+//! connections of a thread get their turns one after the other.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -13,14 +17,15 @@ use tokio::net::TcpStream;
 use warren_directory::fairness::yield_fairly;
 use warren_session::session::catch_up::BUSY_TURN;
 
-/// Pauses and resumes the reading of a socket.
+/// The connection actor's control over its `Readiness` stream: pauses and resumes the reading of
+/// the socket, and says when the actor must run without input.
 #[derive(Debug, Default)]
 pub(super) struct Gate {
     state: Cell<State>,
-    /// The connection has unfinished work, so it needs a turn even if the socket has no input.
+    /// The connection has unfinished work, so its actor must run even if the socket has no input.
     has_work: Cell<bool>,
-    /// The connection read so much in its last turn that it must wait in line with the other busy
-    /// connections.
+    /// The connection's last read was so large that its next one must wait in line with the
+    /// thread's other busy connections.
     is_busy: Cell<bool>,
     /// Wakes the [`Readiness`] stream, if that waits.
     waker: RefCell<Option<Waker>>,
@@ -42,8 +47,8 @@ impl Gate {
         }
     }
 
-    /// Sets whether the connection needs another turn without new input. Other connections get
-    /// their turns first.
+    /// Sets whether the connection's actor must run again without new input. Other connections run
+    /// first.
     pub(super) fn set_has_work(&self, has_work: bool) {
         let had_work = self.has_work.replace(has_work);
         if has_work != had_work {
@@ -51,8 +56,8 @@ impl Gate {
         }
     }
 
-    /// Sets whether the connection's next turn has to wait in line with those of other busy
-    /// connections.
+    /// Sets whether the connection's next read has to wait in line with those of the thread's other
+    /// busy connections.
     pub(super) fn set_busy(&self, is_busy: bool) {
         self.is_busy.set(is_busy);
     }
@@ -86,8 +91,8 @@ pub(super) struct Readiness {
     next_turn: Option<LocalBoxFuture<'static, ()>>,
 }
 
-/// Lets the other tasks of the thread run. A busy connection first waits for those that were busy
-/// before it.
+/// Lets the other tasks of the thread run before a connection reads again. A busy connection, one
+/// with much input or unfinished work, first waits for those that were busy before it.
 async fn wait_for_turn(is_busy: bool) {
     let busy_turn = BUSY_TURN.with(Arc::clone);
     let _permit = if is_busy {

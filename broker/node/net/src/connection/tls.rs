@@ -1,7 +1,7 @@
 //! TLS as a [`Layer`]. It must be the lowest one.
 //!
-//! Received records are decrypted into the connection's input. The output is encrypted in parts:
-//! the next part only when the operating system has accepted the previous one.
+//! Received records are decrypted into the connection's input. The output is encrypted in parts,
+//! and the next part is encrypted only when the operating system has accepted the previous one.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, Read, Write};
@@ -68,7 +68,7 @@ impl Layer for Tls {
                 return Ok(decrypted_len);
             }
         }
-        // The socket may have more input, which is read in the next turn.
+        // The socket may have more input, which is read after other connections have run.
         Err(io::ErrorKind::WouldBlock.into())
     }
 
@@ -81,7 +81,7 @@ impl Layer for Tls {
     }
 
     fn close(&mut self, below: Stack<'_>) {
-        // This fails if the handshake has failed, whose alert is sent instead.
+        // This fails if the handshake has failed. The handshake's alert is then sent instead.
         let _failed = self.session.shutdown();
         // A failed write is ignored: a client that no longer reads does not get the TLS close
         // notification.
@@ -117,10 +117,12 @@ impl Tls {
         // OpenSSL makes at least one record for each write, so the slices are joined first.
         let len = (&mut *plain).write_vectored(output)?;
 
-        // Records add far less than a sixteenth, so the buffer is not copied for each of them.
+        // TLS records add far less than a sixteenth to the size. Reserving that once keeps the
+        // buffer from being reallocated for each record.
         self.session.get_mut().unsent.reserve(len + len / 16);
 
-        // No error here must pass for `WouldBlock`, because waiting for the socket would not help.
+        // Wrap the error so that it cannot be taken for `WouldBlock`: waiting for the socket would
+        // not help.
         self.session
             .write_all(&plain[..len])
             .map_err(io::Error::other)?;
@@ -132,7 +134,8 @@ impl Tls {
     /// record.
     fn decrypt(&mut self, plain: &mut [u8], input: &mut BytesMut) -> io::Result<usize> {
         let len_before = input.len();
-        // OpenSSL also reports it as an error when it has used up the ciphertext.
+        // The loop always ends with an error, because OpenSSL also reports running out of
+        // ciphertext as one.
         let error = loop {
             if let Err(error) = self.decrypt_step(plain, input) {
                 break error;
@@ -235,11 +238,11 @@ impl<'a> CipherSuite<'a> {
     }
 }
 
-/// What OpenSSL reads and writes instead of the socket, so that one system call carries several
-/// records.
+/// The in-memory buffers that OpenSSL reads and writes instead of the socket, so that one system
+/// call carries several TLS records.
 #[derive(Default)]
 struct Ciphertext {
-    /// A range of [`ENCRYPTED`]. Empty except during [`Tls::read`].
+    /// The range of [`ENCRYPTED`] that OpenSSL has not read yet. Empty except during [`Tls::read`].
     unread: Range<usize>,
     /// Ciphertext that waits for the socket.
     unsent: BytesMut,

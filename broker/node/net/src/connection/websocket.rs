@@ -5,9 +5,10 @@
 //! has no buffer.
 //!
 //! The layer cuts the output into binary frames as it likes, unless the protocol [has
-//! messages](Settings::has_messages). Such a protocol writes the header of each message itself,
-//! with the function that the layer gives to its session. The layer then only looks for the ends of
-//! messages, where its own control frames fit in.
+//! messages](Settings::has_messages), that is, needs each of its own frames in one WebSocket
+//! message. Such a protocol writes the WebSocket header of each message itself, with the function
+//! that the layer gives to its session. The layer then only looks for the ends of messages, where
+//! it can insert its own control frames.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice};
@@ -38,17 +39,18 @@ thread_local! {
     static RECEIVED: RefCell<BytesMut> = RefCell::default();
 }
 
-/// Which requests a listener upgrades.
+/// Which HTTP requests a listener upgrades to WebSocket, and how it frames the output.
 pub struct Settings {
     /// The path that requests must have, without a trailing slash.
     pub path: String,
-    /// Sites whose pages may connect; empty: all. Clients other than browsers name no origin, and
-    /// are not restricted.
+    /// The origins of the web pages that may connect. If the list is empty, all may. Clients other
+    /// than browsers name no origin, and are not restricted.
     pub origins: Vec<String>,
     /// The listener's subprotocols, the preferred one first. A client must offer one of them. If
-    /// the protocol has messages, it may also offer none at all.
+    /// `has_messages` is set, a client may also offer none at all.
     pub subprotocols: &'static [&'static str],
-    /// Whether each of the protocol's frames is sent as one message, and messages may be text.
+    /// Whether each frame of the messaging protocol is sent as one WebSocket message, and WebSocket
+    /// messages may be text.
     pub has_messages: bool,
 }
 
@@ -58,8 +60,9 @@ pub fn layer(settings: Settings) -> NewLayer {
     Box::new(move || Ok(Box::new(WebSocket::new(&settings))))
 }
 
-/// Appends the header of a message with `len` bytes. This is the
-/// [`Framing`](warren_session::session::Framing) of a protocol with messages.
+/// Appends the header of a WebSocket message with `len` bytes. This is the
+/// [`Framing`](warren_session::session::Framing) of a protocol that sends each of its frames as one
+/// WebSocket message.
 fn put_message_header(out: &mut BytesMut, payload: Payload, len: usize) {
     let kind = match payload {
         Payload::Text => TEXT,
@@ -112,7 +115,7 @@ impl Layer for WebSocket {
                 return Ok(input.len() - len_before);
             }
         }
-        // The socket may have more input, which is read in the next turn.
+        // The socket may have more input, which is read after other connections have run.
         Err(io::ErrorKind::WouldBlock.into())
     }
 
@@ -129,7 +132,8 @@ impl Layer for WebSocket {
             self.unsent = self.unsent[written_of_layer..].into();
             self.unwritten_len -= written_of_output;
 
-            // If only the layer's own bytes were written, go on: 0 would mean that nothing is left.
+            // If only the layer's own bytes were written, write again: returning 0 would tell the
+            // caller that nothing is left.
             if written == 0 || written_of_output > 0 {
                 return Ok(written_of_output);
             }

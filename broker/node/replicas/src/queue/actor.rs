@@ -1,9 +1,9 @@
 //! The actor around a [`SupervisedReplica`]: its mailbox, timers and clock.
 //!
 //! While the mailbox is empty, short messages bypass it, and their sender's thread handles them
-//! [inline]. So a connection and its queue share a thread, and a follower's append needs only the
-//! threads of the peer link and of the log writer. The replica still gets one message at a time, in
-//! order.
+//! [inline], as a *job* that it runs after the event that it is handling. So a connection and its
+//! queue share a thread, and a follower's append needs only the threads of the peer link and of the
+//! log writer. The replica still gets one message at a time, in order.
 
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
@@ -28,11 +28,12 @@ mod bypass;
 
 /// The length of a Raft tick.
 const TICK: Duration = Duration::from_millis(100);
-/// The longest message that is handled inline. For a longer one, working in parallel pays for the
-/// wake-up.
+/// The size of the longest message that its sender's thread handles itself. For a longer one,
+/// working in parallel is worth the cost of waking the actor.
 const INLINE_BYTES_MAX: usize = 4 << 10;
-/// The most ready messages that a queue may have for an IO thread to handle its messages inline.
-/// One command can affect all ready messages, and the whole node waits for that thread.
+/// The longest backlog of ready messages at which an IO thread still handles a queue's mailbox
+/// messages itself, instead of waking the actor. One command can affect all ready messages, and the
+/// whole node waits for that thread.
 const IO_THREAD_BACKLOG_MAX: u64 = 1 << 16;
 
 /// Limits how many replicas are opened at a time, each on a thread of its own. It allows several,
@@ -45,6 +46,7 @@ static FIRST_TICK: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// The actor that runs one replica of a durable queue.
 pub struct QueueActor {
     shared: Arc<Shared>,
+    /// Limits how long the actor runs before it yields its thread.
     turn: ActorTurn,
 }
 
@@ -60,11 +62,13 @@ struct State {
     /// The timer for the next Raft tick, while the replica needs ticks.
     tick_timer: Option<SpawnHandle>,
     timer: QueueTimer,
-    /// Whether the actor waits for a [`FilterTurn`], has one, or rests after one.
+    /// Whether the actor is waiting for a time slice for filter expressions ([`FilterTurn`]), is
+    /// using one, or is in the pause after one.
     is_filtering: bool,
 }
 
-/// Tells the actor that a message that was handled inline has made a new timer necessary.
+/// Tells the actor to set its timers, because a message that another thread handled for it has made
+/// a new timer necessary.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct SetTimers;
@@ -95,7 +99,8 @@ impl QueueActor {
         mailbox
     }
 
-    /// Locks the state and performs one [step](run_step) that no message has caused.
+    /// Locks the replica's state and runs one [step](run_step) that no mailbox message has caused,
+    /// such as a timer's.
     fn run(
         &mut self,
         ctx: &mut Context<Self>,
@@ -172,7 +177,8 @@ impl State {
         self.replica.fall_dormant(now_ms)
     }
 
-    /// Whether a stream's filter expressions wait for a turn that the actor has not asked for.
+    /// Whether a stream's filter expressions need a time slice that the actor has not asked for
+    /// yet.
     fn lacks_filter_turn(&self) -> bool {
         if self.is_filtering {
             return false;
@@ -181,8 +187,8 @@ impl State {
         replica.is_some_and(|replica| replica.awaits_filter_turn())
     }
 
-    /// Asks for a turn for a stream's filter expressions, if they wait for one. The actor goes on
-    /// serving its mailbox until the turn comes, and during the rest that follows it.
+    /// Asks for a time slice for a stream's filter expressions, if they need one. The actor goes on
+    /// serving its mailbox until the time slice is granted, and during the pause that follows it.
     fn schedule_filter_turn(&mut self, ctx: &mut Context<QueueActor>) {
         if !self.lacks_filter_turn() {
             return;
@@ -295,8 +301,9 @@ impl InlineHandler<Addr<QueueActor>> for Thread {
 }
 
 impl Shared {
-    /// Sends a message to the replica: inline if it is short and this thread takes a job, and
-    /// otherwise through the actor's mailbox.
+    /// Sends a message to the replica. If the message is short and the calling thread accepts the
+    /// work, that thread handles it after its current event. Otherwise the message goes through the
+    /// actor's mailbox.
     fn send(&self, message: Inbound, mode: SendMode) -> Result<(), Refused> {
         let is_short = match &message {
             Inbound::Batch { bytes, .. } => bytes.len() <= INLINE_BYTES_MAX,
@@ -308,7 +315,8 @@ impl Shared {
             .send(message, mode, || is_short && self.schedule_job())
     }
 
-    /// Asks this thread to run [`Job::run`] at the end of its turn. Returns whether it will.
+    /// Asks the calling thread to call [`Job::run`] once it has finished the event that it is
+    /// handling. Returns whether it will.
     fn schedule_job(&self) -> bool {
         match self.weak_self.upgrade() {
             Some(job) => inline::defer(&job),

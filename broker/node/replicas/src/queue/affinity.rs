@@ -23,8 +23,8 @@ impl Default for Affinity {
     }
 }
 
-/// A run of batches from a single node. It ends with a batch from another node, or after
-/// [`Affinity::period_ms`].
+/// Counts the consecutive batches that a queue gets from a single node. The count starts again with
+/// a batch from another node, or after [`Affinity::period_ms`].
 #[derive(Default)]
 pub(super) struct Streak {
     node: NodeId,

@@ -1,4 +1,5 @@
-//! Tells the store which parts of log entries are messages, and which of those it can keep once.
+//! Tells the store which parts of log entries are messages, and which of those messages several
+//! queues share, so that it keeps only one copy. Such a shared message is a *broadcast*.
 
 use std::ops::Range;
 
@@ -8,8 +9,9 @@ use warren_proto::machine::BodyName;
 use warren_proto::record::{Part, messages};
 use warren_proto::{GroupId, METADATA_GROUP};
 
-/// Calls `found` with the byte range of each message in a log entry. For a broadcast it also passes
-/// the name under which the store keeps a single copy for all queues.
+/// Calls `found` with the byte range of each message in a log entry. For a message that several
+/// queues share (a broadcast), also passes the name under which the store keeps a single copy for
+/// all of them.
 ///
 /// This is the broker's [`FindBodies`](warren_cluster::log::bodies::FindBodies).
 pub fn find_bodies(

@@ -1,5 +1,6 @@
-//! A leader's credit to its sessions: one budget for the batches that it has accepted and not
-//! applied yet.
+//! Flow control between a queue's leader and its sessions. A session's *credit* is how many bytes
+//! of commands it may have sent that are not applied yet. All credit comes from one budget for the
+//! batches that the leader has accepted and not applied.
 //!
 //! The sessions that keep the queue busy get equal shares of the budget, and learn their share with
 //! every answer. So the leader accepts all that arrives, and a publisher that is too fast waits at

@@ -6,15 +6,20 @@
 //!              └───────────── RemoveDeadLetters in the log ◀────────────┘  once all targets have answered
 //! ```
 //!
-//! No time-out and no bound ends a dead letter. One that is refused or has no route is tried again
-//! if the queue's strategy is at-least-once, and otherwise leaves the queue with that reason.
+//! A *dead letter* here is a message that was dead-lettered, and that its queue keeps, under a
+//! number, until it has been forwarded. Its *targets* are the queues that it is routed to, and each
+//! target gets a *copy*. A *lane* holds the dead letters for one target. A *pass* is one bounded
+//! round of this work.
+//!
+//! No timeout and no size limit drops a dead letter. One that is refused or has no route is tried
+//! again if the queue's strategy is at-least-once, and otherwise leaves the queue with that reason.
 //!
 //! Messages of a delayed exchange take the same path when their delay has passed. They are dead
 //! letters of the hidden queue that held them, but get no `x-death` entry, and are tried again if
 //! they are refused.
 //!
-//! The messages that a protocol's store sends on take this path too, through the exchange that they
-//! were published to.
+//! The messages that a protocol's store, such as the MQTT store, forwards take this path too,
+//! through the exchange that they were published to.
 //!
 //! The target queues see an ordinary session. It ends when this replica stops leading. The next
 //! leader sends all dead letters again that are still in the state machine; the targets detect
@@ -46,16 +51,17 @@ mod outgoing;
 mod routed;
 mod warnings;
 
-/// One call of [`DeadLetterPublisher::work`] routes at most this many dead letters, and sends at
-/// most as many that have waited in lanes.
+/// One call of [`DeadLetterPublisher::work`] routes at most this many dead letters. It also sends
+/// at most this many that were routed earlier and have waited for their target queues.
 const LETTERS_PER_PASS: usize = 512;
-/// The average limit for the cost of a queue's dead letters, in routing steps, which are only an
-/// estimate. A limit for each pass is not enough: other actors of the thread would wait for such a
-/// pass before each message.
+/// How much work a queue may spend on its dead letters per millisecond on average, in routing
+/// steps, which are an estimate of processor time. A limit for each call of `work` is not enough:
+/// the other actors of the thread would wait for such a call before each of their messages.
 const STEPS_PER_MS: u32 = 10_000;
 /// The shortest time until dead letters that have found no target are routed again.
 const REROUTE_MS: u64 = 1_000;
-/// [`REROUTE_MS`] is prolonged by a millisecond for each this many dead letters without a target.
+/// [`REROUTE_MS`] grows by one millisecond for every this many dead letters that have no target
+/// queue.
 const REROUTED_PER_MS: u64 = 10;
 /// How often to check for lost batches while targets have not answered.
 const TICK_MS: u64 = 300;
@@ -82,8 +88,8 @@ pub(super) trait MessageSource {
     /// Reads a message's publish payload. `None` if it is lost or cannot be read.
     fn read(&mut self, at: LogRef) -> Option<Bytes>;
 
-    /// Whether the message can be read without waiting for a disk. If not, it is fetched, and the
-    /// queue works again when it is there.
+    /// Whether the message can be read without waiting for a disk. If not, starts to fetch it, and
+    /// the queue resumes its work when the message has arrived.
     fn fetch(&mut self, _at: LogRef) -> bool {
         true
     }
@@ -102,7 +108,7 @@ pub(super) struct DeadLetterPublisher {
 /// replica stops leading.
 struct PublisherSession {
     id: SessionId,
-    /// The session's side of each target queue.
+    /// The session's client state for each target queue.
     clients: Queues,
     /// Finds the leaders of the target queues, and sends to them.
     leaders: Leaders,
@@ -110,11 +116,12 @@ struct PublisherSession {
     /// The dead letters from this number on were never routed.
     next_id: u64,
     metadata_barrier: MetadataBarrier,
-    /// A dead letter whose copies have used up the memory before all its targets had one.
+    /// A dead letter that was sent to only some of its target queues, because the memory for
+    /// unanswered copies ran out.
     partly_sent: Option<Routed>,
     stranded: Option<Stranded>,
-    /// Backlogs and new dead letters take turns to go first, or slow targets would take all the
-    /// memory that comes free.
+    /// Whether the dead letters that wait for their targets are served before new ones. The two
+    /// alternate, or slow targets would take all the memory that comes free.
     are_backlogs_first: bool,
     /// Why the last call of [`DeadLetterPublisher::work`] has left something undone.
     waits_for: Option<Wait>,
@@ -136,26 +143,27 @@ struct MetadataBarrier {
     index: u64,
 }
 
-/// The dead letters that are kept although they have found no target.
+/// The dead letters that the queue keeps although routing has found no target queue for them.
 struct Stranded {
     ids: RangeSet<u64>,
-    /// How many have found no target since `since_ms`.
+    /// How many dead letters have found no target since `since_ms`.
     count: u64,
-    /// The version of the bindings with which they have found no target. `None` if routing them
-    /// again may succeed with the same version.
+    /// The version of the bindings with which these dead letters have found no target. `None` if
+    /// routing them again may succeed with the same version.
     routing_version: Option<u64>,
     /// When the wait for the next attempt began.
     since_ms: u64,
 }
 
-/// What the remaining dead letters wait for. Of two reasons, the later variant counts.
+/// What the dead letters that could not be sent yet wait for. If there are two reasons, the later
+/// variant counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Wait {
     /// The disk, a repair of the log, or the metadata.
     Input,
     /// The next call of [`DeadLetterPublisher::work`], because this one has reached its limits.
     NextPass,
-    /// The memory that unanswered copies take.
+    /// Free memory: the copies that targets have not answered yet have used up the limit.
     Memory,
 }
 
@@ -169,16 +177,17 @@ struct Pass<'a> {
     reached_index: u64,
     /// Whether this node may route by its copy of the metadata.
     has_read_lease: bool,
-    /// Whether the dead letters would be lost unless they are routed now, by whatever bindings.
+    /// Whether the dead letters would be lost unless they are routed now, so that even outdated
+    /// bindings must do.
     is_last_chance: bool,
     catalog: Arc<Catalog>,
     warnings: &'a mut Warnings,
     now_ms: u64,
 }
 
-/// Passes a session's events to its queue with the session's number. Each session counts its
-/// commands from 1, so a late confirm for an earlier session would otherwise confirm other dead
-/// letters.
+/// The mailbox of the dead-letter session. It forwards each event to the queue's mailbox, tagged
+/// with the session's number. Each session counts its commands from 1, so without the tag a late
+/// confirm for an earlier session would confirm other dead letters.
 #[derive(Debug)]
 struct SessionMailbox {
     session: u64,
@@ -232,8 +241,8 @@ impl DeadLetterPublisher {
         }
     }
 
-    /// Sends dead letters, within the limits of one pass. Returns the commands that remove the
-    /// finished ones from the state machine.
+    /// Routes and sends a bounded number of the queue's dead letters. Returns the commands that
+    /// remove the finished ones from the state machine.
     pub(super) fn work(&mut self, source: &mut impl MessageSource, now_ms: u64) -> Option<Bytes> {
         self.warnings
             .watch_delivery_limit(&self.queue, source.machine(), now_ms);
@@ -268,7 +277,8 @@ impl DeadLetterPublisher {
         Some(self.removal_commands(finished, now_ms))
     }
 
-    /// Opens a session for the dead letters. `None` if the queue has no mailbox for its answers.
+    /// Opens the session through which dead letters are published to their target queues. `None` if
+    /// this queue has no mailbox for the targets' answers.
     fn open_session(&self, now_ms: u64) -> Option<Box<PublisherSession>> {
         let queue = self.directory.mailbox(self.queue.group)?;
         let id = self
@@ -291,8 +301,8 @@ impl DeadLetterPublisher {
         }))
     }
 
-    /// Builds a batch that removes the `finished` dead letters, with one command for each reason.
-    /// Warns of the reasons that drop messages.
+    /// Builds a batch that removes the `finished` dead letters from the queue, with one command for
+    /// each reason. Logs a warning for each reason that means that messages were dropped.
     fn removal_commands(&mut self, mut finished: Vec<(Exit, u64)>, now_ms: u64) -> Bytes {
         finished.sort_unstable();
         let mut batch = BatchWriter::new(SessionId::SYSTEM, 0);
@@ -379,8 +389,8 @@ impl DeadLetterPublisher {
 
     /// When to call [`DeadLetterPublisher::tick`] next.
     pub(super) fn next_tick_ms(&self, machine: &dyn MessageMachine, now_ms: u64) -> Option<u64> {
-        // Messages may have died since the last call of `work`, or the queue may have had to put
-        // that call off.
+        // More messages may have been dead-lettered since the last call of `work`, or the queue may
+        // have had to put that call off.
         let next_id = self.session.as_ref().map_or(0, |session| session.next_id);
         let has_new_letters = machine.base().dead_letters(next_id).next().is_some();
         let Some(session) = &self.session else {
@@ -399,7 +409,8 @@ impl DeadLetterPublisher {
         ])
     }
 
-    /// Ends the session, because this replica stops leading.
+    /// Ends the session through which dead letters are sent, if there is one, as when this replica
+    /// stops leading. The next session sends the unfinished dead letters again.
     pub(super) fn stop(&mut self) {
         self.warnings = Warnings::default();
         let Some(session) = self.session.take() else {
@@ -419,7 +430,8 @@ impl Stranded {
 }
 
 impl PublisherSession {
-    /// Routes new dead letters and sends waiting ones, as far as the limits of one pass allow.
+    /// Routes new dead letters, and sends those that wait for their targets, until a limit on
+    /// count, work or memory is reached. Records what the rest wait for.
     fn work(&mut self, pass: &mut Pass<'_>) {
         let elapsed_ms = u32::try_from(pass.now_ms.abs_diff(self.steps_ms)).unwrap_or(u32::MAX);
         let drained_steps = elapsed_ms.saturating_mul(STEPS_PER_MS);
@@ -450,8 +462,8 @@ impl PublisherSession {
         }
     }
 
-    /// Sends the dead letters that have waited in lanes, the oldest first. If it has to stop, the
-    /// error says what the others wait for.
+    /// Sends the dead letters that were routed earlier and have waited for their target queues, the
+    /// oldest first. If it has to stop, the error says what the remaining ones wait for.
     fn send_backlogs(&mut self, pass: &mut Pass<'_>) -> Result<(), Wait> {
         for _ in 0..LETTERS_PER_PASS {
             let Some(copy) = self.lanes.next_copy() else {
@@ -465,9 +477,9 @@ impl PublisherSession {
         Err(Wait::NextPass)
     }
 
-    /// Puts dead letters into the lanes of their targets, and sends the copies that need not wait
-    /// there. New dead letters go first, then those that have to be routed again. If it has to
-    /// stop, the error says what the others wait for.
+    /// Routes dead letters, queues each for its target queues, and sends the copies that need not
+    /// wait. New dead letters go first, then those that have to be routed again. If it has to stop,
+    /// the error says what the remaining ones wait for.
     fn route_new(&mut self, pass: &mut Pass<'_>) -> Result<(), Wait> {
         for _ in 0..LETTERS_PER_PASS {
             let base = pass.source.machine().base();
@@ -504,8 +516,8 @@ impl PublisherSession {
     /// Fails with [`Wait::Input`] while this node's bindings may be too old for the dead letter
     /// `id`.
     fn wait_for_metadata(&mut self, id: u64, pass: &Pass<'_>) -> Result<(), Wait> {
-        // One barrier covers all dead letters that exist now. So they are routed even if the node
-        // never catches up completely.
+        // All dead letters that exist now wait for the same metadata index. So they are routed
+        // eventually, even if the node never catches up completely.
         let is_lagging = pass.reached_index < pass.required_index;
         if is_lagging && id >= self.metadata_barrier.end_id {
             let newest = pass.source.machine().base().dead_letters(id).next_back();
@@ -577,7 +589,8 @@ impl PublisherSession {
         Ok(Some(routed))
     }
 
-    /// Sends a dead letter through the lanes in which it is next, as far as the memory allows.
+    /// Sends a copy of a dead letter to each target queue for which it is next in line, as far as
+    /// the memory for unanswered copies allows.
     fn send_copies(&mut self, routed: Routed, pass: &Pass<'_>) {
         let mut publish = routed.message.as_publish();
         publish.origin = Some(routed.origin);
@@ -607,7 +620,8 @@ impl PublisherSession {
         }
     }
 
-    /// Keeps a dead letter that has no target, until it may have one.
+    /// Keeps a dead letter for which routing has found no target queue, so that it is routed again
+    /// when that may succeed.
     fn strand(&mut self, id: u64, cause: Unrouted, pass: &mut Pass<'_>) {
         pass.warnings.warn_stranded(pass.queue, pass.now_ms);
         let stranded = self.stranded.get_or_insert_with(|| Stranded {
@@ -631,7 +645,8 @@ impl PublisherSession {
         }
     }
 
-    /// Has the stranded dead letters routed again, if their wait is over and that may now succeed.
+    /// Schedules the dead letters without a target queue to be routed again, if their wait is over
+    /// and routing may now succeed.
     fn retry_stranded(&mut self, view: &View, now_ms: u64) {
         let Some(stranded) = &mut self.stranded else {
             return;
@@ -666,7 +681,8 @@ impl PublisherSession {
         self.steps_ms + u64::from(excess_steps.div_ceil(STEPS_PER_MS))
     }
 
-    /// Passes the answers of the target `group` to its lane.
+    /// Records the confirms and refusals that the target queue `group` has sent for its dead
+    /// letters.
     fn on_notices(&mut self, group: GroupId, notices: Vec<QueueNotice>, now_ms: u64) {
         for notice in notices {
             let (ids, answer) = match notice {
@@ -688,8 +704,8 @@ impl PublisherSession {
         }
     }
 
-    /// Removes a deleted target. The dead letters that no other target has answered are routed
-    /// again.
+    /// Forgets a target queue that was deleted. Its dead letters that no other target has answered
+    /// are routed again.
     fn on_target_deleted(&mut self, group: GroupId, now_ms: u64) {
         self.leaders.forget(group);
         let mut notices = Vec::new();

@@ -20,8 +20,8 @@ impl DemandWatchers {
     /// Tells the watchers the demand, if it has changed. `compute_demand` is only called if there
     /// are watchers.
     ///
-    /// Must be called before the confirms of a step are sent, or a link would use the same demand
-    /// twice.
+    /// Must be called before the queue sends the confirms for the publishes that it has just
+    /// applied. Otherwise a federation link would use the same demand twice.
     pub(super) fn notify(&mut self, compute_demand: impl FnOnce() -> u64) {
         self.watchers.retain(|watcher| !watcher.is_closed());
         if self.watchers.is_empty() {

@@ -1,4 +1,6 @@
-//! The record of a dormant replica, and the reasons to wake it that no message brings.
+//! The in-memory *record* of a dormant replica, which is idle and has no actor. Also decides when
+//! such a replica has a *chore*: a reason to wake it although no message has arrived, such as a
+//! deadline. The *sweep* (`replicas/sweep.rs`) is the background task that checks for chores.
 //!
 //! A dormant queue needs no leader. If its leader's node goes away, the replica that would be
 //! elected becomes its *stand-in*: it reports the queue's counts, and campaigns first when the
@@ -25,7 +27,8 @@ use super::report::{describe, report};
 /// The deadline of a state machine that has none.
 pub(super) const NO_DEADLINE: u64 = u64::MAX;
 
-/// What a node knows of its cluster at one time.
+/// What this node knows about the other nodes at one moment: which are reachable, which have
+/// changed their state, and which are in maintenance mode.
 pub struct ClusterFacts<'a> {
     directory: &'a Directory,
     /// Which peers have changed their state, and in which order.
@@ -83,7 +86,7 @@ impl<'a> ClusterFacts<'a> {
     }
 }
 
-/// The order in which the sweep wakes replicas, the most urgent first.
+/// How urgently a dormant replica must be woken, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
     /// Messages may be held by consumers that are gone, or expire by settings that are outdated.
@@ -107,7 +110,7 @@ pub enum Listing {
     Leader,
 }
 
-/// The record of a replica that has no actor. A clone is cheap.
+/// What is kept in memory of a dormant replica, which is idle and has no actor. A clone is cheap.
 #[derive(Clone, Debug)]
 pub struct Dormant {
     pub(super) group: DormantGroup,
@@ -125,11 +128,12 @@ pub struct Dormant {
     has_messages: bool,
     has_consumers: bool,
     has_unacked: bool,
-    /// Whether a node with sessions has changed, so that those may have ended or missed something.
+    /// Whether the state of a node with sessions on this queue has changed, so that those sessions
+    /// may have ended or missed something.
     pub(super) has_doubtful_sessions: bool,
     /// Whether a session has asked who leads the queue.
     pub(super) has_leader_query: bool,
-    /// Whether a peer has sent a later digest than this replica's.
+    /// Whether a comparison has shown that a peer's log is ahead of this replica's.
     pub(super) is_behind: bool,
     /// How this node currently reports the queue's statistics.
     pub(super) listing: Listing,
@@ -144,8 +148,8 @@ struct HeadMessage {
     timestamp: Option<u64>,
 }
 
-/// Whether the machine has nothing that a leader would have to go on with: no deletion, no dead
-/// letters and no salvage of a damaged log.
+/// Whether the state machine has no unfinished work that needs a leader: no deletion, no
+/// dead-lettered messages to forward, and no salvage of a damaged log.
 pub(super) fn has_no_leader_work(machine: &AnyMachine) -> bool {
     let base = machine.base();
     !base.ended && !base.has_dead_letters() && base.salvage_since.is_none()
@@ -160,8 +164,8 @@ pub(super) fn deadline_ms(core: &mut GroupCore<AnyMachine>, now_ms: u64) -> u64 
 }
 
 impl Dormant {
-    /// Packs a replica into a record. `changes_seen` is the number of [`PeerChanges`] that the
-    /// replica has acted on.
+    /// Builds the record of a dormant replica from its Raft state and its state machine.
+    /// `changes_seen` is the number of [`PeerChanges`] that the replica has acted on.
     pub(super) fn new(
         this_node: NodeId,
         group: DormantGroup,
@@ -195,7 +199,9 @@ impl Dormant {
         }
     }
 
-    /// Catches up with the changes of other nodes. Must be called before the record is read.
+    /// Updates the record for the nodes that have changed their state or are down: forgets what it
+    /// knew about their replicas, and notes that their sessions are in doubt. Must be called before
+    /// the record is read.
     pub(super) fn refresh(&mut self, queue: &Queue, facts: &ClusterFacts<'_>) {
         let this_node = facts.directory.node();
         let seen_before = self.changes_seen;
@@ -218,21 +224,22 @@ impl Dormant {
             }
         }
 
-        // An outage must not count as time in which the queue was unused, and a new term starts
-        // that time again.
+        // An outage must not count towards `x-expires` as time in which the queue was unused. So
+        // give up leadership: a new term starts that time again.
         if queue.settings.expires_ms.is_some() && !facts.reaches_majority(self.group.members()) {
             self.group.forget_leadership_of(this_node);
         }
     }
 
-    /// The members to compare digests with: those that are reachable, and are not known to have the
-    /// same log.
+    /// The members of the Raft group with which this replica must compare its log: those that are
+    /// reachable, and are not known to have the same log.
     pub fn doubted<'a>(&'a self, facts: &'a ClusterFacts<'_>) -> impl Iterator<Item = NodeId> + 'a {
         let members = self.group.members().iter().copied();
         members.filter(|member| facts.is_up(*member) && !self.group.has_same_log(*member))
     }
 
-    /// The summary of this replica by which a peer finds out whether one of the two is behind.
+    /// The summary of this replica's log, by which a peer finds out whether either of the two
+    /// replicas is behind.
     pub(super) fn digest(&self, this_node: NodeId, queue: &Queue) -> Digest {
         Digest {
             has_messages: self.has_messages,
@@ -252,7 +259,7 @@ impl Dormant {
             .is_some_and(|leader| leader != this_node)
     }
 
-    /// When the sweep has to visit the replica again: at the machine's next deadline, or when a
+    /// When this dormant replica has to be checked again: at the machine's next deadline, or when a
     /// backup's lease ends. `None` on a follower, which leaves both to its leader.
     ///
     /// Only future times are returned. An overdue one is reported by `Dormant::chore`, at once or
@@ -349,8 +356,8 @@ impl Dormant {
         is_due.then_some(routine_urgency)
     }
 
-    /// Whether a session has ended with its process, or may have while it consumes or holds
-    /// messages.
+    /// Whether the queue's sessions need checking: one of them belongs to a process that has ended,
+    /// or their nodes have changed while the queue has consumers or unacknowledged messages.
     fn has_sessions_to_check(&self, facts: &ClusterFacts<'_>) -> bool {
         let sessions_matter = self.has_consumers || self.has_unacked;
         self.has_ended_session(facts) || (self.has_doubtful_sessions && sessions_matter)
@@ -401,7 +408,7 @@ impl Dormant {
         })
     }
 
-    /// Restores the state machine that a dormant replica has parked.
+    /// Restores the state machine from the compact form in which a dormant replica keeps it.
     pub(super) fn unpack(
         machine: Parked,
         queue: &Queue,
@@ -446,7 +453,8 @@ impl Dormant {
         })
     }
 
-    /// The statistics that this node reports with `listing`, if any. May wait for the disk.
+    /// The queue's statistics, as this node reports them in the role `listing`; `None` if it
+    /// reports none. May wait for the disk.
     pub(super) fn report(
         &self,
         listing: Listing,

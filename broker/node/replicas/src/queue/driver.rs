@@ -1,5 +1,5 @@
-//! What a replica of one kind of machine does besides applying it. Nearly all of that is the
-//! leader's work.
+//! The *driver* of a replica does the work that one kind of state machine needs besides applying
+//! entries, such as reading a stream for its consumers. Nearly all of that is the leader's work.
 
 use std::ops::Range;
 
@@ -11,7 +11,8 @@ use super::browse;
 use super::readers::StreamLog;
 use super::replica::QueueReplica;
 
-/// A leader's work for its state machine, besides applying entries.
+/// The work that a leader does for its kind of state machine besides applying entries, such as
+/// reading a stream for its consumers.
 ///
 /// A replica gets a new driver whenever its term or its role changes, unless it becomes the leader
 /// or stays a follower. `now_ms` is always the node's clock.
@@ -20,8 +21,9 @@ pub trait Driver: Send {
     /// Called when the replica has become the leader.
     fn elected(&mut self, replica: &mut QueueReplica, now_ms: u64) {}
 
-    /// Does the driver's work. Called whenever all effects of the applied entries are performed.
-    /// Returns whether the replica has something new to propose, or must poll its group again.
+    /// Does the driver's pending work, such as sending deliveries. Called whenever the replica has
+    /// carried out all effects of the applied entries. Returns whether the replica has something
+    /// new to propose, or must poll its Raft group again.
     ///
     /// # Errors
     ///
@@ -38,13 +40,14 @@ pub trait Driver: Send {
     /// Called on the leader when the queue's timer has fired, whether or not it was for the driver.
     fn wake(&mut self, replica: &mut QueueReplica, now_ms: u64) {}
 
-    /// Whether the driver has slow work, such as filter expressions, for which all queues of a
-    /// thread take turns.
+    /// Whether the driver has slow work, such as filter expressions, and waits for a time slice for
+    /// it. The queues of a thread get those time slices one after the other.
     fn awaits_slow_turn(&self) -> bool {
         false
     }
 
-    /// Allows the next [`Driver::work`] to do one turn of the driver's slow work.
+    /// Allows the next [`Driver::work`] to spend one time slice on slow work, such as filter
+    /// expressions.
     fn begin_slow_turn(&mut self) {}
 
     /// Handles a session's request to the leader to repeat the deliveries that it has missed.
@@ -59,9 +62,9 @@ pub trait Driver: Send {
         false
     }
 
-    /// Lets the driver count the messages of damaged entries, before the leader proposes to give
-    /// them up. `lost` has the indexes of the entries that are lost entirely, and `holes` the
-    /// indexes of the others, each with its lost byte ranges.
+    /// Lets the driver count the messages of damaged entries, before the leader proposes to drop
+    /// those messages. `lost` has the indexes of the entries that are lost entirely. `holes` has
+    /// the indexes of the partly lost entries, each with its lost byte ranges.
     ///
     /// # Errors
     ///

@@ -1,8 +1,8 @@
 //! The leader's steps from a queue's deletion to its removal.
 //!
-//! A deletion begins in the queue's log or in the metadata, and the leader carries it to the other
-//! one. Clients see no queue from then on, but its group stays until the targets have all its dead
-//! letters.
+//! A deletion begins either in the queue's log or in the metadata, and the leader repeats it in the
+//! other one. The queue has then *ended*: clients no longer see it, but its Raft group stays until
+//! the target queues have all its dead-lettered messages.
 
 use bytes::Bytes;
 use warren_directory::metadata::MetadataClient;
@@ -10,8 +10,9 @@ use warren_machines::base::MessageMachine;
 use warren_machines::metadata::{Change, Queue};
 use warren_proto::record::{Command, system};
 
-/// How long to wait before a step is first repeated. The wait doubles with each repeat. Repeats are
-/// needed because the metadata give a change up if they have no majority for long.
+/// How long to wait before a step of the deletion is first repeated. The wait doubles with each
+/// repeat. Repeats are needed because a request to the metadata is dropped if they have no majority
+/// for long.
 const REPEAT_MIN_MS: u64 = 10_000;
 /// The longest wait before a step is repeated.
 const REPEAT_MAX_MS: u64 = 160_000;
@@ -26,13 +27,14 @@ enum Step {
     EndMachine,
     /// The state machine has ended, and its last replies have to reach the sessions.
     SendReplies,
-    /// The metadata have to hide the queue, which stays for its dead letters.
+    /// The metadata have to hide the queue and free its name. The queue stays to forward its
+    /// dead-lettered messages.
     ReleaseName,
     /// No dead letters are left, so the metadata can remove the queue and its group.
     Remove,
 }
 
-/// A step that was taken, and whose result has not shown yet.
+/// A step of the deletion that the leader has taken, and whose result it has not seen yet.
 #[derive(Clone, Copy)]
 struct Attempt {
     step: Step,

@@ -24,12 +24,12 @@ pub trait Start: Send + Sync {
     fn replica(&self, replica: SupervisedReplica) -> MailboxRef<Inbound>;
 }
 
-/// When idle replicas fall dormant.
+/// When idle replicas become dormant, that is, give up their actors.
 #[derive(Clone, Copy, Debug)]
 pub struct Dormancy {
-    /// While fewer replicas than this are awake, a new one starts awake, and an idle one stays
-    /// awake for `patience_ms`. So few replicas cost a failover little, and their next command
-    /// finds a leader at once.
+    /// While fewer replicas than this are awake (have an actor), a new replica starts awake, and an
+    /// idle one stays awake for `patience_ms`. Such a small number adds little to the cost of a
+    /// failover, and their next command finds a leader at once.
     pub awake_max: usize,
     /// How long an idle replica stays awake while few replicas are awake.
     pub patience_ms: u64,
@@ -68,7 +68,8 @@ pub struct Environment {
     pub reads_head_messages: bool,
     /// Starts the actors of queues.
     pub start: Box<dyn Start>,
-    /// The mailbox of the sweep, which looks after the dormant replicas.
+    /// The mailbox of the sweep, the background task that looks after the dormant (actorless)
+    /// replicas.
     pub sweep: MailboxRef<SweepEvent>,
     /// The number of replicas that have an actor. Must be 0 at first.
     pub awake: AtomicUsize,

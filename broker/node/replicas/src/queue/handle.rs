@@ -7,9 +7,14 @@
 //!    └───────────────────── a message, or the sweep ──────────────────────┘
 //! ```
 //!
-//! No wake-up is lost: the handle counts what it passes to the actor, and under the same lock the
-//! actor may only fall dormant if it has handled as many messages. Whoever holds that lock calls
-//! neither the directory's tables nor the log writer's listeners, which send to handles.
+//! A *dormant* replica is only a small *record* in memory, without an actor. The *sweep*
+//! (`replicas/sweep.rs`) is the background task that loads such replicas, and wakes those that have
+//! work.
+//!
+//! No wake-up is lost: the handle counts the messages that it passes to the actor, and under the
+//! same lock the actor may only fall dormant if it has handled as many. Code that holds that lock
+//! must call neither the directory's tables nor the log writer's listeners, because those send to
+//! handles.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -33,16 +38,19 @@ use super::kinds::belongs_to_protocol;
 use super::replica::{Leftovers, QueueReplica, Waking};
 use super::supervisor::SupervisedReplica;
 
-/// A message for the sweep. The mailbox bound can be ignored for all but digests: each follows from
-/// a change of a replica or a node, or is awaited by an operator.
+/// A message for the sweep, the background task that looks after dormant replicas. Senders may
+/// ignore the mailbox bound for all but `Digests`: each of the others follows from a change of a
+/// replica or a node, or is awaited by an operator.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub enum SweepEvent {
-    /// A replica is new, has fallen dormant or is gone, or its record has changed.
+    /// Asks the sweep to check a replica that is new, has fallen dormant or is gone, or whose
+    /// dormant record has changed.
     Look(Arc<Handle>),
     /// Another node's state has changed, or this node's maintenance mode.
     NodesChanged,
-    /// A peer has sent the digests of its replicas.
+    /// A peer has sent the digests (term and last log index) of its replicas, for comparison with
+    /// this node's.
     Digests {
         from: NodeId,
         /// How many [changes of peers](warren_directory::directory::PeerChanges) there had been
@@ -59,6 +67,7 @@ pub enum SweepEvent {
     },
 }
 
+/// Whether a replica has an actor, a dormant record, or neither.
 enum State {
     /// The replica has neither an actor nor a record in memory.
     Unopened {
@@ -81,12 +90,12 @@ enum State {
 
 /// The part of a [`Handle`] that is behind its lock.
 struct Inner {
-    /// The queue's latest metadata that the owner of the replicas has sent.
+    /// The queue's latest metadata that this handle was sent.
     queue: Arc<Queue>,
     state: State,
 }
 
-/// The state in which the sweep finds a replica.
+/// The state of a replica, as its handle reports it to the sweep that looks after dormant replicas.
 pub(crate) enum HandleStatus {
     /// The queue was deleted, or the replica removed.
     Gone,
@@ -154,7 +163,8 @@ impl Handle {
         self.environment.upgrade().ok_or(Refused::Closed)
     }
 
-    /// Asks the sweep to visit this replica, because its state has changed.
+    /// Asks the sweep, which looks after dormant replicas, to check this replica because its state
+    /// has changed.
     fn notify_sweep(&self, environment: &Environment) {
         let event = SweepEvent::Look(self.to_arc());
         environment.sweep.force_send(event);
@@ -198,7 +208,7 @@ impl Handle {
     }
 
     /// Stops counting the replica as awake. Must be called when the handle stops passing messages
-    /// to its actor. Returns how many changes of peers the actor was told of.
+    /// to its actor. Returns how many changes of the peers' states the actor was told of.
     fn deregister_actor(&self, environment: &Environment) -> u64 {
         self.is_busy.store(false, Ordering::Relaxed);
         environment.awake.fetch_sub(1, Ordering::Relaxed);
@@ -210,8 +220,8 @@ impl Handle {
     /// whether it did, in which case the actor must stop.
     ///
     /// `handled` is the number of messages that the actor has handled. `make_record` gets the
-    /// number of changes of peers that the actor was told of. If it returns `None`, the replica
-    /// has to be opened from the store again.
+    /// number of changes of the peers' states that the actor was told of. If `make_record` returns
+    /// `None`, the replica has to be opened from the store again.
     pub(super) fn fall_dormant(
         &self,
         environment: &Environment,
@@ -247,7 +257,8 @@ impl Handle {
         matches!(self.inner.lock().state, State::Gone)
     }
 
-    /// Whether the replica was woken and has had something to replicate ever since.
+    /// Whether the replica is still doing the work that it was woken for: it has had something to
+    /// replicate ever since it woke.
     pub(crate) fn is_busy(&self) -> bool {
         self.is_busy.load(Ordering::Relaxed)
     }
@@ -311,7 +322,7 @@ impl Handle {
                     self.notify_sweep(&environment);
                 }
             }
-            // The peer sends its digest again.
+            // The digest can be dropped: the peer sends it again.
             Inbound::Compare(..) => {}
             message => {
                 // A peer that sends a Raft message leads or campaigns already.
@@ -365,8 +376,9 @@ impl Handle {
         Ok(())
     }
 
-    /// Tells the sweep the replica's state. Brings a dormant replica's record up to date first, and
-    /// with it the node's statistics. May wait for the disk.
+    /// Returns the replica's state, and whether it must be woken. For a dormant replica, first
+    /// updates its record with the changes of other nodes, and the queue's statistics on this node.
+    /// May wait for the disk.
     pub(crate) fn visit(
         &self,
         environment: &Environment,
@@ -421,8 +433,9 @@ impl Handle {
         facts.reaches_majority(queue.replicas()) && !waits_for_leader
     }
 
-    /// Starts, changes or ends this node's statistics for the dormant queue, if its [`Listing`] has
-    /// to change. `record` is a copy, because the report may wait for the disk.
+    /// Starts, changes or ends this node's reporting of the dormant queue's statistics, if its
+    /// [`Listing`] has to change. `record` is a copy, because building the report may wait for the
+    /// disk, and must not hold the lock meanwhile.
     fn update_listing(
         &self,
         record: &Dormant,
@@ -456,7 +469,8 @@ impl Handle {
         let queue = inner.queue.clone();
         drop(inner);
 
-        // After a panic or an error the replica gets an actor, which meets it again and handles it.
+        // After a panic or an error the replica gets an actor, which runs into the same failure and
+        // handles it.
         let record = contain(|| QueueReplica::load(&queue, environment, facts)).unwrap_or(None);
 
         let mut inner = self.inner.lock();
@@ -470,8 +484,8 @@ impl Handle {
         }
     }
 
-    /// The digest to send to `peer`. `None` unless the replica is dormant and does not know that
-    /// the peer has the same log.
+    /// The summary of this replica's log to send to `peer` for comparison. `None` if the replica is
+    /// not dormant, or already knows that the peer has the same log.
     pub(crate) fn digest_for(&self, peer: NodeId, this_node: NodeId) -> Option<Digest> {
         let inner = self.inner.lock();
         let State::Dormant(record, _) = &inner.state else {
@@ -483,9 +497,9 @@ impl Handle {
         Some(record.digest(this_node, &inner.queue))
     }
 
-    /// Compares the replica with a peer's digest. Returns the replica's own digest if it is
-    /// dormant. An awake replica answers the peer itself, unless the peer's digest is an answer
-    /// already.
+    /// Compares the replica's log with a peer's digest (term and last index). If the replica is
+    /// dormant, returns its own digest for the answer. An awake replica gets the digest as a
+    /// message and answers the peer itself, unless the digest is already an answer.
     pub(crate) fn compare(
         &self,
         this_node: NodeId,

@@ -1,4 +1,8 @@
-//! Which machine a queue has. Nothing else in a node tells them apart.
+//! Chooses the kind of state machine for a queue: a queue's, a stream's, or one that a protocol
+//! provides. Nothing else in a node tells those kinds apart.
+//!
+//! A protocol's *store* is a hidden queue with that protocol's state, such as MQTT sessions. Its
+//! *inbox* is the transient queue through which its subscribers on one node get their messages.
 
 use std::sync::Arc;
 
@@ -14,7 +18,8 @@ use super::readers::Readers;
 use super::replica::early::EarlyDeliveries;
 use super::transient::FanOut;
 
-/// A state machine, and what its leader does besides applying it.
+/// A kind of state machine for queues, with the constructors for the machine and for the extra work
+/// that its leader does.
 #[derive(Clone, Copy)]
 pub struct MachineKind {
     /// The machine's name. The names of a protocol's queues begin with the name of their machine.
@@ -23,8 +28,8 @@ pub struct MachineKind {
     pub machine: fn(Config) -> AnyMachine,
     /// Creates the driver for a replica of the machine.
     pub driver: fn() -> Box<dyn Driver>,
-    /// Creates what passes an inbox's messages on to sessions. `None` unless the machine is an
-    /// inbox.
+    /// Creates the component that passes the messages of an inbox, a protocol's per-node transient
+    /// queue, on to the subscribed sessions. `None` unless the machine is an inbox.
     pub fan_out: Option<NewFanOut>,
 }
 
@@ -52,7 +57,7 @@ const STREAM: MachineKind = MachineKind {
     fan_out: None,
 };
 
-/// The machines of this node's protocols.
+/// The kinds of state machine that this node's protocols provide, such as MQTT's.
 #[derive(Clone, Default)]
 pub struct Kinds(pub Arc<[MachineKind]>);
 
@@ -88,7 +93,8 @@ impl Kinds {
     }
 }
 
-/// Whether the queue is a protocol's store or inbox, and so runs that protocol's machine.
+/// Whether the queue is internal to a protocol, as the MQTT store and the per-node inboxes are, and
+/// so runs that protocol's state machine.
 pub(super) fn belongs_to_protocol(queue: &Queue) -> bool {
     queue.purpose == Purpose::Store || queue.is_inbox()
 }

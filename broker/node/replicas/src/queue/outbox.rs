@@ -50,7 +50,7 @@ pub(super) struct Outbox {
     may_have_unread_get: bool,
     /// The size of the current burst of deliveries to sessions of this node.
     local_bytes: usize,
-    /// Set while this replica leads: its recovery epoch and term.
+    /// The leader's recovery epoch and term; `None` while this replica does not lead.
     leader_epoch: Option<LeaderEpoch>,
     /// Nodes that were not told that this replica leads, because their peer links were full.
     uninformed_nodes: BTreeSet<NodeId>,
@@ -106,7 +106,7 @@ struct Buffer {
     /// The size of the payloads in `events`.
     bytes: usize,
     /// Whether nothing was added since the previous part was sent. The buffer is then not sent,
-    /// because an empty message would report a gap.
+    /// because a session would take an empty message as the report of a gap.
     is_empty: bool,
 }
 
@@ -159,7 +159,8 @@ impl Outbox {
         }
     }
 
-    /// Adds an effect of the state machine for its session. `read` reads a message from the log.
+    /// Adds an effect of the state machine, such as a delivery or a confirm, to what its session
+    /// will be sent. `read` reads a message from the log.
     pub(super) fn add<P: Into<Payload>>(
         &mut self,
         effect: Effect,
@@ -183,8 +184,8 @@ impl Outbox {
         }
     }
 
-    /// Adds a delivery that is repeated after a resync. The message is unacked, so it stays in the
-    /// log. `read` reads it from there.
+    /// Adds a delivery that is repeated because its session has missed it. The message is unacked,
+    /// so it stays in the log. `read` reads it from there.
     pub(super) fn add_redelivery<P: Into<Payload>>(
         &mut self,
         effect: Effect,
@@ -295,8 +296,8 @@ impl Outbox {
         effect.log_ref().is_some() || self.deferred_counts.contains_key(&session)
     }
 
-    /// Whether `node` can take nothing now: its peer link is full, or it is this node and has just
-    /// had a burst.
+    /// Whether nothing may be sent to `node` now: its peer link is full, or it is this node and its
+    /// sessions have just had a burst of deliveries.
     fn is_full(&self, node: NodeId) -> bool {
         self.stalled.contains_key(&node) || (self.is_pausing() && node == self.directory.node())
     }
@@ -306,8 +307,8 @@ impl Outbox {
         self.local_bytes > LOCAL_BURST_BYTES
     }
 
-    /// Allows the next burst of deliveries to sessions of this node. Must be called once other
-    /// actors have had their turn.
+    /// Allows the next burst of deliveries to sessions of this node. Must be called once the other
+    /// actors on the thread have had a chance to run.
     pub(super) fn end_pause(&mut self) {
         self.local_bytes = 0;
     }
@@ -403,7 +404,8 @@ impl Outbox {
     }
 
     /// Removes the deferred deliveries whose messages were not read yet, and for which
-    /// `is_needless` returns true. That gets the delivery's session, consumer and message.
+    /// `is_needless` returns true. `is_needless` gets the delivery's session, its consumer and its
+    /// message's place in the log.
     pub(super) fn drop_unread(&mut self, is_needless: impl Fn(SessionId, u32, LogRef) -> bool) {
         for waiting in self.deferred.values_mut() {
             waiting.retain(|deferred| {

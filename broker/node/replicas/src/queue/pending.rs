@@ -6,6 +6,9 @@
 //! everything that was published before them, so they wait behind the publishes. These publishes
 //! are then no longer throttled. Nor are incoming dead letters, or the publishes that precede a
 //! settlement of their session.
+//!
+//! A *batch* is a run of commands from one session. A *settlement* is a consumer's ack, nack or
+//! reject.
 
 use std::collections::VecDeque;
 
@@ -14,12 +17,13 @@ use warren_proto::record::{self, Command, SessionId};
 
 use super::credit::{BUDGET_BYTES, BatchId, batch_id};
 
-/// How many publishes a throttled queue admits per millisecond. It cannot stop them: its dead
-/// letters may wait for a queue that is down, and a client's settlements may be behind its
-/// publishes on its socket.
+/// How many publishes a queue admits per millisecond while it is throttled because its dead letters
+/// pile up. It cannot stop publishes entirely: its dead letters may wait for a queue that is down,
+/// and a client's acknowledgements may be behind its publishes on its socket.
 const THROTTLED_PER_MS: u64 = 10;
-/// The most batches of acknowledgements that are deferred. More are worth an entry of their own.
-/// The limit is well below what a session may have in flight, for one queue and for all.
+/// The most batches of acknowledgements that the leader holds back until the next publish. More are
+/// worth an entry of their own. The limit is well below what a session may have in flight, both for
+/// one queue and for all its queues together.
 const DEFERRED_BATCHES_MAX: usize = 16;
 
 /// The batches that a leader has accepted and not put into a log entry yet.
@@ -45,7 +49,8 @@ struct BulkBatch {
     batch: Bytes,
     session: SessionId,
     publishes: u32,
-    /// Whether the batch passes the throttle. Then the earlier batches of its session do too.
+    /// Whether the batch is exempt from the throttle on publishes. If so, the earlier batches of
+    /// its session are exempt too.
     is_exempt: bool,
 }
 
@@ -112,9 +117,9 @@ impl PendingBatches {
         sender == SessionId::SYSTEM && waiting.any(|other| ends_session(batch, other.session))
     }
 
-    /// Removes from `bulk` the batches of the sessions that `system_batch` ends. Nothing of them is
-    /// confirmed, and no node's budget counts them any more, so clients that come and go could
-    /// otherwise fill a leader that cannot keep up.
+    /// Removes from `bulk` the batches of the sessions that `system_batch` ends. None of their
+    /// publishes is confirmed, and no node's memory budget counts them any more. Without this,
+    /// clients that come and go could fill the memory of a leader that cannot keep up.
     fn discard_ended(&mut self, system_batch: &Bytes) {
         self.bulk.retain(|BulkBatch { batch, session, .. }| {
             if *session == SessionId::SYSTEM || !ends_session(system_batch, *session) {

@@ -73,7 +73,7 @@ enum MetadataRead {
     Done,
 }
 
-/// An attempt to hand the queue over because this node's clock is skewed.
+/// An attempt to transfer the queue's leadership away, because this node's clock is skewed.
 #[derive(Clone, Copy, Debug)]
 struct SkewTransfer {
     term: u64,
@@ -93,14 +93,14 @@ pub(super) struct PlacementPlan {
     created_replicas: BTreeMap<NodeId, u64>,
     /// When to ask again the nodes that have not reported creating their replicas.
     ask_ms: Option<u64>,
-    /// The last attempt to hand the queue over because of this node's clock.
+    /// The last attempt to transfer leadership away because this node's clock is skewed.
     skew_transfer: Option<SkewTransfer>,
 }
 
 impl PlacementPlan {
     /// Schedules a check of the group's members and of its leader. Must be called when they may
     /// have to change: after a leader change or a new placement decision, and when a node has come
-    /// back. `avoids_leading` says whether this node hands its queues over.
+    /// back. `avoids_leading` says whether this node should lead only if no other can.
     pub(super) fn schedule_check(
         &mut self,
         queue: &Queue,
@@ -131,8 +131,9 @@ impl PlacementPlan {
         self.metadata_read = MetadataRead::NotStarted;
     }
 
-    /// Whether this node has every placement that was decided before the term began. `start_read`
-    /// must submit a change to the metadata; it is called again if that times out.
+    /// Whether this node has applied every placement decision that was made before this leader's
+    /// term began. If that is not known yet, calls `start_read`, which must submit a change to the
+    /// metadata. Calls it again if that change times out.
     pub(super) fn has_read_metadata(
         &mut self,
         start_read: impl FnOnce() -> oneshot::Receiver<Outcome>,
@@ -170,7 +171,7 @@ impl PlacementPlan {
         false
     }
 
-    /// Records an attempt to hand the queue over because of this node's clock.
+    /// Records an attempt to transfer leadership away because this node's clock is skewed.
     pub(super) fn record_skew_transfer(&mut self, term: u64, now_ms: u64) {
         self.skew_transfer = Some(SkewTransfer {
             term,
@@ -178,9 +179,9 @@ impl PlacementPlan {
         });
     }
 
-    /// Whether this node leads again soon after it handed the queue over because of clock skew.
-    /// Each node judges the clocks alone, so the others may not see it as skewed, and would hand
-    /// the queue back every time.
+    /// Whether this node leads again soon after it transferred leadership away because of clock
+    /// skew. Each node judges the clocks alone, so the others may not see this node as skewed, and
+    /// would transfer leadership back every time.
     pub(super) fn was_handed_back(&self, term: u64, now_ms: u64) -> bool {
         let Some(transfer) = self.skew_transfer else {
             return false;

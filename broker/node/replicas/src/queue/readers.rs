@@ -6,15 +6,21 @@
 //! consumers and tells it to a new leader. Every delivery carries the offset at which the previous
 //! one left off. So a session notices if it has missed a delivery, and asks the leader to go back.
 //!
-//! The sessions get messages in turn, and a session's consumers share its turns, so that one with
-//! many slow filters does not starve the others. The amount that is read per millisecond is limited
-//! for all of them together, so that they do not starve other queues on the same thread.
+//! A *reader* is this file's state for one consumer. A *turn* is one bounded stretch of reading for
+//! one reader. The sessions get turns round-robin, and a session's consumers share its turns, so
+//! that a session with many slow filters does not starve the others. The amount that is read per
+//! millisecond is limited for all readers together, so that they do not starve other queues on the
+//! same thread.
 //!
-//! A reader gets either single messages or [chunks] of them.
+//! A reader gets either single messages or [chunks] of them. A *bundle* is the messages that a
+//! publisher of the stream protocol sent together, stored as one publish. A *sub-entry* is a group
+//! of messages within a bundle, which may be compressed. A *span* is the place of one publish in a
+//! log entry.
 //!
-//! Readers with filter expressions, and those that have met a large sub-entry, stand in a line of
-//! their own, which only moves when the shell gives it a turn. So neither other readers nor the
-//! stream's commands, such as the end of the filter's own session, wait for them.
+//! Readers wait for their turns in one of two *lines*. Those with filter expressions, and those
+//! that have met a large sub-entry, are in the *slow line*, which is only served when the actor
+//! grants a time slice for it. So neither other readers nor the stream's commands, such as the end
+//! of the filter's own session, wait for them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -45,7 +51,7 @@ mod local;
 
 /// How many bytes may be read per millisecond for all consumers together.
 const BYTES_PER_MS: usize = 512 << 10;
-/// How many bytes are read for one consumer before it is the next one's turn.
+/// How many bytes are read for one consumer before the next consumer is served.
 const READER_BYTES: usize = 64 << 10;
 /// The cost of delivering a message or comparing it with a filter, in bytes, in addition to its
 /// size.
@@ -56,8 +62,8 @@ const SPAN_COST: usize = 16;
 /// them. The latest entry always stays in the cache.
 const DECODED_BYTES_MAX: usize = 4 << 20;
 
-/// A sub-entry with more bytes than this is decompressed in the slow line, and kept only within the
-/// node's budget.
+/// A compressed group of messages (a sub-entry) that decompresses to more bytes than this counts as
+/// slow work. It stays decompressed in memory only if the node's budget has room.
 const SUB_ENTRY_BYTES_MAX: usize = 256 << 10;
 
 /// After a filter has skipped this many messages, the session is told the new position, so that a
@@ -82,8 +88,8 @@ pub trait StreamLog {
     /// contain it.
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)>;
 
-    /// Whether the entry at `index` can be read without waiting for a disk. If not, it is fetched,
-    /// and the queue works again when it is there.
+    /// Whether the entry at `index` can be read without waiting for a disk. If not, starts to fetch
+    /// it, and the queue resumes its work when the entry has arrived.
     fn fetch(&mut self, _index: u64) -> bool {
         true
     }
@@ -98,7 +104,8 @@ struct Cursor {
     end: u64,
 }
 
-/// A bundle from which single messages are being read.
+/// A bundle (messages that were published together) that is being unpacked to deliver its messages
+/// one by one.
 #[derive(Debug)]
 struct OpenBundle {
     /// The index of the log entry that has the bundle.
@@ -108,7 +115,8 @@ struct OpenBundle {
     unpacker: Unpacker,
 }
 
-/// An open bundle with a large decompressed sub-entry, which a reader keeps between its turns.
+/// A partly read bundle with a large decompressed sub-entry, which a consumer keeps in memory until
+/// it is served again.
 #[derive(Debug)]
 struct KeptBundle {
     bundle: OpenBundle,
@@ -116,7 +124,7 @@ struct KeptBundle {
     _memory: HeldMemory,
 }
 
-/// Identifies a reader.
+/// Identifies one consumer of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ReaderId {
     session: SessionId,
@@ -129,7 +137,8 @@ struct ReaderId {
 struct Reader {
     id: ReaderId,
     mode: Mode,
-    /// The line in which the reader waits for its turns: [`PLAIN_LINE`] or [`SLOW_LINE`].
+    /// The round-robin queue in which the reader waits to be served: [`PLAIN_LINE`] or
+    /// [`SLOW_LINE`].
     line: usize,
     /// The size limit for the reader's chunks. 0 if it gets single messages.
     chunk_bytes: usize,
@@ -137,7 +146,8 @@ struct Reader {
     next_delivery: u64,
     /// The number of the last delivery that the session has room for.
     delivery_max: u64,
-    /// For a consumer with link credit: its latest grant, with `echo` 0 once it is answered.
+    /// For a consumer with AMQP 1.0 link credit: its latest grant of credit. The grant's `echo` is
+    /// set to 0 once it is answered.
     grant: Option<queue::Grant>,
     /// The number of the session's latest request for this reader.
     last_request: u64,
@@ -157,15 +167,16 @@ struct Reader {
     /// that is not older.
     not_before_ms: u64,
     filter: Option<Arc<Filter>>,
-    /// The large sub-entry in which the reader's last turn has ended. Without room in the budget,
-    /// each turn decompresses that again.
+    /// The large decompressed sub-entry in which the reader stopped when it was last served. If the
+    /// node's budget has no room to keep it, it is decompressed again each time.
     sub_entry: Option<Box<KeptBundle>>,
 }
 
-/// How a reader's turn has ended.
+/// Why the reading for one consumer has stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TurnEnd {
-    /// The reader has used its share, has no credit or no messages left, or has changed its line.
+    /// The reader has used its share of bytes, has no credit or no messages left, or has moved to
+    /// the slow line.
     Done,
     /// The reader's next entry is being fetched from the disk.
     AwaitsFetch,
@@ -173,11 +184,12 @@ enum TurnEnd {
     Unreadable,
 }
 
-/// The bytes that a reader may still get as single messages in its current turn.
+/// How many bytes of single messages a consumer has got, and may get, before the next consumer is
+/// served.
 ///
 /// A reader gets messages from a decoded entry even if decoding has used up the read budget,
-/// because the entry may no longer be cached at its next turn. For the same reason, it gets as many
-/// bytes from a sub-entry as it has cost to decompress that.
+/// because the entry may no longer be cached when the reader is served again. For the same reason,
+/// its limit is raised by the cost of decompressing a sub-entry.
 struct SendAllowance {
     used: usize,
     limit: usize,
@@ -203,7 +215,7 @@ impl DecodedEntry {
         self.spans.last().map_or(0, Span::after)
     }
 
-    /// The span that has the entry's `nth` message, and all later spans.
+    /// The span (the place of one publish) that has the entry's `nth` message, and all later spans.
     fn spans_from(&self, nth: u64) -> &[Span] {
         let first = self.spans.partition_point(|span| span.after() <= nth);
         &self.spans[first..]
@@ -221,22 +233,22 @@ impl DecodedEntry {
     }
 }
 
-/// Readers that take turns: the sessions in a round, and each session's consumers in a round of
-/// their own.
+/// A set of readers that are served round-robin: first by session, and within each session by
+/// consumer.
 #[derive(Default)]
 struct Line {
     /// The readers that might have something to read.
     candidates: BTreeSet<ReaderId>,
-    /// The session that had the last turn.
+    /// The session that was served last.
     last_session: Option<SessionId>,
-    /// The consumer that had each session's last turn.
+    /// For each session, its consumer that was served last.
     last_consumers: BTreeMap<SessionId, u32>,
-    /// Whether a reader may have more to read, and needs nothing but a turn for that.
+    /// Whether a reader may have more to read, and only waits to be served.
     needs_turn: bool,
 }
 
 impl Line {
-    /// The reader whose turn it is.
+    /// The reader to serve next.
     fn next_candidate(&self) -> Option<ReaderId> {
         // The first reader of the next session, wrapping around after the last session.
         let in_later_session = self
@@ -269,8 +281,8 @@ impl Line {
 
 /// The index in [`Readers::lines`] of the ordinary readers.
 const PLAIN_LINE: usize = 0;
-/// The index in [`Readers::lines`] of the readers that are only served when the actor gives them a
-/// turn: those with filter expressions, and those that have met a large sub-entry.
+/// The index in [`Readers::lines`] of the readers that are only served when the actor grants a time
+/// slice for slow work: those with filter expressions, and those that have met a large sub-entry.
 const SLOW_LINE: usize = 1;
 
 /// The driver of a stream: the consumers for which its replica reads, with their positions and
@@ -281,16 +293,18 @@ pub(super) struct Readers {
     lines: [Line; 2],
     /// `None` until a session of this node has asked to read here.
     local_requests: Option<LocalRequests>,
-    /// Whether the next call of [`Readers::deliver`] serves the slow line too.
+    /// Whether the next call of [`Readers::deliver`] also serves the slow readers, such as those
+    /// with filter expressions.
     has_slow_turn: bool,
     /// Cache of decoded entries; the most recently used one is last.
     decoded: VecDeque<Arc<DecodedEntry>>,
-    /// The bundle that single messages were last read from.
+    /// The bundle (messages that were published together) that single messages were last read from.
     open_bundle: Option<OpenBundle>,
-    /// The node's memory budget, which limits the sub-entries that readers keep between turns.
+    /// The node's memory budget, which limits the decompressed sub-entries that readers keep while
+    /// they wait to be served again.
     budget: Option<NodeMemory>,
-    /// The number of messages that were delivered since the outbox was last told. Sessions count
-    /// those of local reads.
+    /// The number of messages that were delivered since the count was last added to the outbox's
+    /// statistics. Deliveries from a local read are left out, because the sessions count those.
     delivered: u64,
     /// The rate limiter's leaky bucket: the bytes that were read recently. It drains by
     /// [`BYTES_PER_MS`].
@@ -460,7 +474,7 @@ impl Readers {
         }
     }
 
-    /// Reads messages for readers that have credit, within the limits of one turn. Passes each
+    /// Reads messages for readers that have credit, until the read budget is used up. Passes each
     /// effect to `deliver` with the message's publish payload, or with empty bytes if it delivers
     /// no message. Skips sessions on nodes for which `is_stalled` returns true.
     fn deliver(
@@ -490,8 +504,8 @@ impl Readers {
         self.serve_line(PLAIN_LINE, log, &is_stalled, &mut deliver);
         if self.has_slow_turn {
             self.has_slow_turn = false;
-            // The shell limits the rate of these turns, so each has a whole budget, and leaves no
-            // debt to other readers.
+            // The actor limits the rate of time slices for the slow line. So each slice has a whole
+            // read budget, and what it reads does not count against other readers.
             let plain_read_bytes = std::mem::take(&mut self.read_bytes);
             self.serve_line(SLOW_LINE, log, &is_stalled, &mut deliver);
             self.read_bytes = plain_read_bytes;
@@ -501,7 +515,8 @@ impl Readers {
         }
     }
 
-    /// Serves the readers of one line until the read budget is used up.
+    /// Serves the readers of the plain or the slow `line` round-robin, until none has anything to
+    /// read or the read budget is used up.
     fn serve_line(
         &mut self,
         line: usize,
@@ -554,8 +569,9 @@ impl Readers {
         self.lines[line].candidates.extend(waiting);
     }
 
-    /// Sends the replies that a reader is due without reading, and removes it if its consumer is
-    /// gone. Returns whether the reader has credit and messages to read.
+    /// Returns whether the reader `id` has credit and messages to read. First sends the replies
+    /// that need no reading, such as the answer to a drain, and removes the reader if its consumer
+    /// is gone.
     fn prepare_turn(
         &mut self,
         id: ReaderId,
@@ -580,7 +596,7 @@ impl Readers {
         reader.may_read(self.stream_end)
     }
 
-    /// Gives a reader one turn, and sends all that it has read.
+    /// Reads one reader's share of messages, and sends all that was read.
     fn run_turn(
         &mut self,
         reader: &mut Reader,
@@ -608,8 +624,8 @@ impl Readers {
         let bundle = self.open_bundle.take()?;
         let budget = self.budget.as_ref()?;
         let memory = budget.take(bundle.unpacker.memory())?;
-        // Readers only fill the first half of the budget, so they cannot cost queues all of their
-        // early deliveries.
+        // Stream readers may only fill the first half of the budget. The rest stays for the
+        // previews that let other queues deliver before the commit.
         if budget.used() > budget.limit() / 2 {
             return None;
         }
@@ -619,8 +635,8 @@ impl Readers {
         }))
     }
 
-    /// Reads log entries for a reader and delivers their messages, until its turn is over. The
-    /// caller sends what is left in `chunk`.
+    /// Reads log entries for a reader and delivers their messages, until the reader has had its
+    /// share or cannot go on. The caller sends what is left in `chunk`.
     fn read_entries(
         &mut self,
         reader: &mut Reader,
@@ -657,7 +673,7 @@ impl Readers {
                 return TurnEnd::AwaitsFetch;
             }
             let Some(entry) = self.decode(cursor.index, reader, log) else {
-                // The replica repairs its log.
+                // The replica begins a repair of its log after this failed read.
                 return TurnEnd::Unreadable;
             };
             cursor.end = cursor.first + entry.message_count();
@@ -676,8 +692,9 @@ impl Readers {
         TurnEnd::Done
     }
 
-    /// Sends the entry's messages one by one from the reader's position on, until the entry, the
-    /// reader's credit or its allowance ends, or until the reader changes its line.
+    /// Sends the entry's messages one by one from the reader's position on. Stops at the end of the
+    /// entry, when the reader's credit or its `allowance` of bytes is used up, or when the reader
+    /// moves to the slow line.
     fn send_messages(
         &mut self,
         reader: &mut Reader,
@@ -709,8 +726,8 @@ impl Readers {
     }
 
     /// Sends the message at the reader's position, which is in `entry`, unless it is lost or does
-    /// not match. At a large sub-entry, moves the reader to the slow line instead. Returns the cost
-    /// in bytes, without that of decompressing.
+    /// not match the filter. If the message is in a large sub-entry, moves an ordinary reader to
+    /// the slow line instead. Returns the cost in bytes, without that of decompressing.
     fn send_message(
         &mut self,
         reader: &mut Reader,
@@ -792,7 +809,8 @@ impl Readers {
             spans,
         });
         if reader.chunk_bytes > 0 {
-            // For chunks, nothing looks into the messages, and what is copied counts by itself.
+            // A reader of chunks pays only half: its messages are not parsed, and copying them is
+            // counted separately.
             self.read_bytes += entry.cost() / 2;
         } else {
             self.read_bytes += entry.cost();

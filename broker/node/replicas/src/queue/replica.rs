@@ -5,6 +5,12 @@
 //! committed. It performs the machine's effects and sends replies and deliveries to sessions on all
 //! nodes. A follower applies entries, and reads a stream for the sessions of its own node.
 //!
+//! A *session* is a client's life in the broker, and sends its commands in *batches*. A *resync* is
+//! a session's request to repeat deliveries that it has missed. The *driver* does the work that is
+//! special to a kind of queue, such as reading a stream. A *preview* is a leader's copy of the
+//! state machine that applies commands before they are committed. *Dead letters* are dead-lettered
+//! messages that the queue keeps until their target queues have them.
+//!
 //! It uses no actor and no clock: its shell, `actor.rs`, passes in messages and the time.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -64,8 +70,8 @@ mod reads;
 mod reclaim;
 mod sessions;
 
-/// How many resync requests are kept until this replica can answer them as the leader. A session
-/// repeats a request that is not answered.
+/// How many sessions' requests to repeat missed deliveries (resyncs) are kept until this replica
+/// can answer them as the leader. A session repeats a request that is not answered.
 const RESYNCS_MAX: usize = 4_096;
 
 /// One replica of a durable queue.
@@ -76,7 +82,7 @@ pub struct QueueReplica {
     io: Io,
     /// The Raft group, with the state machine in it.
     shell: GroupShell<AnyMachine>,
-    /// What the last poll of the group has returned, until it is performed.
+    /// The outputs of the last poll of the Raft group, until the replica has handled them.
     outputs: Vec<Output<Effect>>,
     outbox: Outbox,
     dead_letters: DeadLetterPublisher,
@@ -85,10 +91,11 @@ pub struct QueueReplica {
     driver: Box<dyn Driver>,
     /// Creates the driver for a new term or role.
     new_driver: fn() -> Box<dyn Driver>,
-    /// How many of the [`READING_TICKS`] after the last local read are left. The group itself
-    /// counts them only for a leader.
+    /// How many of the [`READING_TICKS`] are left since a session of this node last read from this
+    /// replica. Until they have passed, the replica stays active and keeps its caches. The group
+    /// itself counts such ticks only for a leader.
     reading_ticks: u32,
-    /// Resync requests that wait until this replica is the leader.
+    /// Sessions' requests to repeat missed deliveries, which wait until this replica is the leader.
     pending_resyncs: Vec<queue::Resync>,
     role: Role,
     term: u64,
@@ -99,7 +106,8 @@ pub struct QueueReplica {
     preview: Option<Box<Preview>>,
     /// Whether a leader transfer is about to begin.
     is_transfer_imminent: bool,
-    /// The answers to reads that wait for a confirmation of leadership, ordered by its round.
+    /// The answers to reads that wait until a majority has confirmed that this replica still leads,
+    /// in the order of those confirmations.
     read_answers: VecDeque<ReadAnswer>,
     placement: PlacementPlan,
     /// When the leader moves to the node of its clients. `None` if it never does.
@@ -108,9 +116,10 @@ pub struct QueueReplica {
     /// When to check again whether the sessions still exist, ascending.
     session_checks_ms: Vec<u64>,
     unreachable_nodes: UnreachableNodes,
-    /// The queue's losses before this leader's report of lost entries. `None` once that is applied.
+    /// The queue's loss counters from before this leader proposed to drop lost messages. `None` if
+    /// no such proposal is waiting to be applied.
     losses_before: Option<Losses>,
-    /// The entries that this leader has found partly lost, with their holes.
+    /// The log entries that this leader has found partly lost, each with its lost byte ranges.
     partial_entries: BTreeMap<u64, Vec<std::ops::Range<usize>>>,
     /// Whether this is the only replica, its store may have forgotten entries, and the machine has
     /// not been told.
@@ -131,10 +140,10 @@ pub struct QueueReplica {
     backups: BTreeMap<u64, Backup>,
     demand: DemandWatchers,
     ending: Ending,
-    /// The operators' questions that wait for the disk, an election or a commit.
+    /// The operators' requests, such as browsing, that wait for the disk, an election or a commit.
     questions: Vec<WaitingQuestion>,
-    /// Questions wait until this leader has applied the entry at this index. It has the
-    /// acknowledgements that arrived before them.
+    /// Operators' requests wait until this leader has applied the entry at this index. That entry
+    /// holds the consumers' acknowledgements that arrived before the requests.
     awaited_index: u64,
 }
 
@@ -208,6 +217,8 @@ impl QueueReplica {
             | Inbound::Query { .. }
             | Inbound::Backup { .. }
             | Inbound::Tail { .. } => {
+                // The answer must reflect the acknowledgements that have arrived, so propose the
+                // deferred ones and wait for them.
                 if let Some(last_index) = self.end_deferral(now_ms) {
                     self.awaited_index = last_index;
                 }
@@ -245,7 +256,8 @@ impl QueueReplica {
     }
 
     fn on_peer_up(&mut self, node: NodeId, now_ms: u64) {
-        // Without a majority, this node may have been the one that was cut off.
+        // While this replica had no majority, it may itself have been the one that was cut off. So
+        // that time does not count against the other nodes.
         if !self.core().reaches_majority() {
             self.unreachable_nodes.restart_timeouts(now_ms);
         }
@@ -278,8 +290,9 @@ impl QueueReplica {
         }
     }
 
-    /// Makes up for what a broken peer link may have lost: this replica's announcement that it
-    /// leads, and everything that was sent to `node` since.
+    /// Makes up for what a broken peer link to `node` may have lost. A leader announces itself
+    /// again, checks that node's sessions, and repeats the notices that sessions have yet to act
+    /// on.
     fn on_peer_link_reset(&mut self, node: NodeId, now_ms: u64) -> Result<(), Error> {
         self.shell.handle(Event::PeerLinkReset(node));
         self.outbox.on_peer_link_reset(node);
@@ -296,7 +309,8 @@ impl QueueReplica {
         Ok(())
     }
 
-    /// Compares this replica with the digest of a dormant peer, and answers if the group has to.
+    /// Compares this replica's log with the digest (term and last index) of a dormant peer. Answers
+    /// with this replica's digest if the Raft group returns one.
     fn on_digest(&mut self, from: NodeId, digest: &Digest) {
         if let Some(own_digest) = self.shell.core_mut().compare(from, digest) {
             let answer = Digests {
@@ -373,8 +387,9 @@ impl QueueReplica {
         NextWake { deadline, check_ms }
     }
 
-    /// When the leader next has work that cannot be done ahead of time. While it has any, it does
-    /// not fall dormant.
+    /// When the leader's next scheduled work is due, such as a proposal or a session check.
+    /// Reclaiming space and reporting statistics are left out, because they can be done ahead of
+    /// time. While the leader has such work, it does not fall dormant.
     fn next_leader_work_ms(&self, now_ms: u64) -> Option<u64> {
         let proposal_ms = self.proposals.next_ms;
         let session_check_ms = self.session_checks_ms.first().copied();
@@ -421,19 +436,21 @@ impl QueueReplica {
         self.drive(now_ms)
     }
 
-    /// Whether the driver has slow work that waits for [`QueueReplica::run_filters`].
+    /// Whether the replica has slow work, such as a stream's filter expressions, that waits for
+    /// [`QueueReplica::run_filters`].
     pub(super) fn awaits_filter_turn(&self) -> bool {
         self.driver.awaits_slow_turn()
     }
 
-    /// Gives the driver's slow work, such as a stream's filter expressions, one turn.
+    /// Spends one time slice on the replica's slow work, such as a stream's filter expressions.
     pub(super) fn run_filters(&mut self, now_ms: u64) -> Result<(), Error> {
         self.driver.begin_slow_turn();
         self.drive(now_ms)
     }
 
     /// Cleans up after a crash: ends the replica's dead-letter session and removes its statistics.
-    /// Returns the last counts, which may include a part of the entry on which it has crashed.
+    /// Returns the last message counts, which may include a part of the entry on which the replica
+    /// has crashed.
     pub(super) fn abandon(mut self) -> Option<QueueReport> {
         self.dead_letters.stop();
         self.reporter.step_down(self.queue.group);
@@ -474,7 +491,8 @@ impl QueueReplica {
         &self.metadata
     }
 
-    /// The node's memory budget for data that only makes deliveries faster, such as previews.
+    /// The node's memory budget for data that only makes deliveries faster, such as the copies of
+    /// state machines that run ahead of the commit (previews).
     pub(super) fn preview_budget(&self) -> &NodeMemory {
         self.directory.previews()
     }
@@ -522,8 +540,9 @@ impl QueueReplica {
         self.queue.group
     }
 
-    /// Proposes waiting commands, performs effects, sends dead letters and reports statistics. Must
-    /// be called after each message, tick or timer.
+    /// Does all the replica's pending work: proposes waiting commands, applies committed entries
+    /// and sends their results, forwards dead-lettered messages, and reports statistics. Must be
+    /// called after each message, tick or timer.
     fn drive(&mut self, now_ms: u64) -> Result<(), Error> {
         self.transfer_leadership(now_ms)?;
         self.report_unreachable_nodes(now_ms);
@@ -556,8 +575,8 @@ impl QueueReplica {
         Ok(())
     }
 
-    /// On the leader, takes the next step of the queue's deletion if one is due. Returns the
-    /// command to propose, if the step is one.
+    /// On the leader, takes the next step of the queue's deletion if one is due. If that step is a
+    /// command for the state machine, returns it for the caller to propose.
     fn advance_deletion(&mut self, now_ms: u64) -> Option<Bytes> {
         if self.role != Role::Leader {
             return None;
@@ -571,7 +590,8 @@ impl QueueReplica {
         )
     }
 
-    /// Sends dead letters. Returns the command that removes those that are done.
+    /// On the leader, forwards dead-lettered messages to their target queues. Returns the command
+    /// that removes the finished ones from this queue.
     fn send_dead_letters(&mut self, now_ms: u64) -> Result<Option<Bytes>, Error> {
         // Dead letters are sent through a session of this node's process. Until the node has caught
         // up with the metadata, the cluster may not know this process, and then nobody would end
@@ -585,8 +605,8 @@ impl QueueReplica {
         Ok(removal)
     }
 
-    /// Proposes waiting commands, polls the group, performs its outputs and sends the results to
-    /// the sessions. Repeats that until none of these steps makes new work.
+    /// Proposes waiting commands, polls the Raft group, handles its outputs and sends the results
+    /// to the sessions. Repeats that until none of these steps makes new work.
     fn propose_and_perform(&mut self, now_ms: u64) -> Result<(), Error> {
         loop {
             self.propose(now_ms);
@@ -639,8 +659,9 @@ impl QueueReplica {
         };
     }
 
-    /// Lets the driver work, if this replica leads or has local readers. Returns whether there is
-    /// something new to propose or to poll.
+    /// Lets the driver do the work of this kind of queue, such as reading a stream, if this replica
+    /// leads or serves readers on its own node. Returns whether there is something new to propose
+    /// or to poll.
     fn run_driver(&mut self, now_ms: u64) -> Result<bool, Error> {
         if self.role != Role::Leader && !self.driver.has_local_readers() {
             return Ok(false);
@@ -671,7 +692,8 @@ impl QueueReplica {
         Ok(())
     }
 
-    /// Performs the outputs of one poll of the group, and returns the first error.
+    /// Handles the outputs of one poll of the Raft group: passes the machine's effects to the
+    /// outbox, and follows role changes. Returns the first error.
     ///
     /// After a failed read, the remaining effects of the machine are dropped. The preview and the
     /// role still follow the group, because the replica goes on until its repair begins.
@@ -679,7 +701,8 @@ impl QueueReplica {
         let mut result = Ok(());
         for output in outputs {
             match output {
-                // The same poll has begun a repair, and the log cannot be read.
+                // The same poll has begun a repair of the log, so the effect's message cannot be
+                // read.
                 Output::Machine(_) if self.core().is_repairing() => {}
                 Output::Machine(effect) => {
                     let was_sent_early = match &mut self.preview {
@@ -767,14 +790,16 @@ impl QueueReplica {
         self.ending = Ending::default();
     }
 
-    /// Takes over the queue as its new leader: announces that, answers the waiting resyncs, and
-    /// catches up with what has happened to sessions and settings.
+    /// Takes over the queue as its new leader: announces the new leader, answers the waiting
+    /// requests to repeat deliveries, and catches up with what has happened to sessions and
+    /// settings.
     fn start_leading(&mut self, now_ms: u64) -> Result<(), Error> {
         let term = self.term;
         tracing::debug!(queue = %self.queue.name, term, "became the leader");
         self.propose_losses()?;
 
-        // Applying the log again repeats the deliveries of messages that are long gone.
+        // A replica that has applied its log again has deferred deliveries of messages that are
+        // long gone. Drop those.
         let machine = self.shell.core().machine();
         self.outbox.drop_unread(|_, _, at| !machine.holds(at.index));
         self.outbox.start_leading(self.leader_epoch(term));
@@ -838,7 +863,8 @@ impl QueueReplica {
             .push_first(system(&Command::Configure(configure)));
     }
 
-    /// Accepts the batches that a node has sent, or tells it who leads.
+    /// Accepts the command batches that the node `from` has sent. A follower instead tells that
+    /// node who leads.
     fn on_batches(&mut self, from: NodeId, bytes: Bytes, now_ms: u64) {
         // An elected replica collects batches although it cannot propose yet, because sessions
         // already send to it.
@@ -861,7 +887,9 @@ impl QueueReplica {
         }
     }
 
-    /// Queues one batch for the next log entry, unless it is a read, a copy or outdated.
+    /// Queues one batch of a session's commands for the next log entry. A read is answered without
+    /// the log instead. A resent copy of an unapplied batch, and a batch from a process that has
+    /// ended, are dropped.
     fn accept_batch(&mut self, batch: Bytes, now_ms: u64) {
         // Drop a late batch from an ended process: it would create a session that nobody ends.
         let session = record::peek(&batch).session;
@@ -939,7 +967,7 @@ impl QueueReplica {
         self.send_early(early_deliveries)
     }
 
-    /// Keeps a resync request for the time when this replica leads.
+    /// Keeps a session's request to repeat missed deliveries for the time when this replica leads.
     fn postpone_resync(&mut self, request: queue::Resync) {
         if self.role == Role::Follower {
             // Tell the session who leads: it may have nothing else to send, and so no other way to

@@ -23,7 +23,7 @@ pub(super) struct HeadTimestamp {
 }
 
 impl HeadTimestamp {
-    /// Whether the cache holds the timestamp of a message.
+    /// Whether the cache has read a head message, whether or not that had a timestamp.
     pub(super) fn has_head(&self) -> bool {
         self.head.is_some()
     }
@@ -145,8 +145,8 @@ fn message_counters(
     }
 }
 
-/// Builds a queue's report from the statistics of its state machine and from `replica`, which has
-/// what only the replica knows.
+/// Builds a queue's statistics report from its state machine and from `replica`, a partial report
+/// with the values that only the replica knows.
 ///
 /// In `replica`, `messages.deliver` must be the deliveries to consumers of a stream, and
 /// `gauges.memory` the replica's memory without the state machine.

@@ -43,7 +43,7 @@ const CRASHES_MAX: usize = 3;
 /// The time window in which a replica's crashes count towards [`CRASHES_MAX`].
 const CRASHES_WITHIN_MS: u64 = 60_000;
 
-/// What the actor of a replica has to do after a step.
+/// Whether a replica's actor goes on or stops, after it has handled a message or a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ActorNext {
     /// The actor goes on serving its mailbox.
@@ -53,8 +53,8 @@ pub enum ActorNext {
 }
 
 enum State {
-    /// [`SupervisedReplica::begin`] has not been called yet. Without a [`Waking`], it opens the
-    /// replica from the store.
+    /// [`SupervisedReplica::begin`] has not been called yet. That call wakes the dormant replica in
+    /// the [`Waking`], or opens the replica from the store if there is none.
     New(Option<Waking>),
     Running(Box<QueueReplica>),
     /// The replica is stopped, and restarts when [`Inbound::Restart`] with this number arrives.
@@ -90,8 +90,8 @@ pub struct SupervisedReplica {
     idle_check_ms: u64,
 }
 
-/// Shows operators that a replica stays down. For as long as this value exists, the replica counts
-/// in `warren_crashed_replicas`, and its last counts are reported.
+/// Shows operators that a crashed replica stays down. For as long as this value exists, the replica
+/// counts in `warren_crashed_replicas`, and its last message counts are reported.
 struct StaysDown {
     group: GroupId,
     reporter: Reporter,
@@ -223,8 +223,8 @@ impl SupervisedReplica {
         self.idle_check_ms = now_ms + self.environment.dormancy.idle_ms;
     }
 
-    /// Lets the replica fall dormant if it has been idle for long enough. Must be called after each
-    /// [`Self::wake`].
+    /// Makes the replica dormant, which ends its actor, if it has been idle for long enough. Must
+    /// be called after each [`Self::wake`].
     ///
     /// # Errors
     ///
@@ -313,8 +313,8 @@ impl SupervisedReplica {
         Ok(())
     }
 
-    /// Empties and restarts the replica, if its disk needs the room for a snapshot and its peers
-    /// have its entries.
+    /// Deletes the replica's log and restarts the replica, if its disk needs the room for a
+    /// snapshot and its peers have its entries.
     fn discard_log_if_due(&mut self, now_ms: u64) {
         let is_due = self
             .replica()
@@ -350,7 +350,7 @@ impl SupervisedReplica {
             self.handle.clear_busy();
         }
 
-        // The clock may have been set back.
+        // Limit the wait for the next idleness check, in case the clock was set back.
         let latest_check_ms = now_ms + self.environment.dormancy.idle_ms;
         self.idle_check_ms = self.idle_check_ms.min(latest_check_ms);
 
@@ -375,7 +375,8 @@ impl SupervisedReplica {
         self.run_step(now_ms, |replica| replica.wake(needs_entry, now_ms))
     }
 
-    /// Gives a stream's filter expressions a turn, if the replica is running.
+    /// Lets a stream's consumers evaluate their filter expressions for one time slice, if the
+    /// replica is running.
     pub(super) fn run_filters(&mut self, now_ms: u64) -> Result<(), Error> {
         self.run_step(now_ms, |replica| replica.run_filters(now_ms))
     }
@@ -510,8 +511,9 @@ impl SupervisedReplica {
         directory.announce_crash(self.queue.group, has_resumed, node);
     }
 
-    /// Handles a change to the list of skipped entries. The replica applies its log again, unless
-    /// its snapshot is already past these entries.
+    /// Handles a change to the list of log entries that an operator has ordered to skip. Restarts
+    /// the replica so that it applies its log again, unless its snapshot is already past those
+    /// entries.
     fn on_skipped_entries_changed(&mut self) -> Result<(), Error> {
         let stored = self.environment.io.stored(self.queue.group)?;
         let snapshot_index = stored.map_or(0, |state| state.snapshot_index);

@@ -19,7 +19,8 @@ const SAMPLES_PER_SECOND: usize = 20;
 const SAMPLES_MAX: usize = 2 * SAMPLES_PER_SECOND;
 /// The size limit for a sampled message's body. Longer bodies are truncated.
 const BODY_BYTES_MAX: usize = 16 << 10;
-/// Larger sub-entries are not sampled: decompressing them would hold up the stream.
+/// A compressed group of stream messages (a sub-entry) that is larger than this is not sampled:
+/// decompressing it would hold up the stream.
 const SUB_ENTRY_BYTES_MAX: usize = 256 << 10;
 
 /// A queue's message sampler for the console's live tail.

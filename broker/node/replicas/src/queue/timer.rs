@@ -10,8 +10,9 @@ use super::schedule::{NextWake, WakeSchedule};
 
 /// A running timer is not re-armed if it would fire at most this long after the new deadline.
 const SLACK_MS: u64 = 1;
-/// The longest delay of the timer. The node's clock can run 1 % faster than the timer's, and an
-/// entry for `x-expires` that is seconds late would count as a freeze of the leader.
+/// The longest delay of the timer. The node's clock can run 1 % faster than the timer's, so a long
+/// timer would fire seconds late. If the entry for an `x-expires` deadline were that late, the
+/// delay would be taken for a freeze of the leader.
 const DELAY_MAX_MS: u64 = 60_000;
 
 /// The timer for a queue actor's next deadline.

@@ -1,8 +1,11 @@
 //! A transient queue: the same state machine as for a durable queue, but without a log, in the
 //! memory of one node.
 //!
-//! Each mailbox message takes the place of a log entry. The entry is kept as long as any of its
+//! Each batch of commands takes the place of a log entry. The entry is kept as long as any of its
 //! messages is in the queue: in memory, or paged out to a file if memory is short.
+//!
+//! An *inbox* is a transient queue through which a protocol's subscribers on one node get their
+//! messages. A *turn* is the handling of one mailbox message or timer.
 //!
 //! It uses no actor and no clock: its shell, `transient/actor.rs`, passes in messages and the time.
 
@@ -57,14 +60,16 @@ pub trait FanOut {
     /// when that may have changed.
     fn is_busy(&self) -> bool;
 
-    /// Performs an effect that applying `entry` has caused. Returns the effect if the outbox has to
-    /// send it instead.
+    /// Handles an effect that applying `entry` to the inbox's state machine has caused. Returns the
+    /// effect if the queue's outbox has to send it instead.
     fn perform(&mut self, effect: Effect, entry: &Bytes, now_ms: u64) -> Option<Effect>;
 
-    /// Passes waiting messages on, up to the limit for the cost of the queue's current turn.
+    /// Passes waiting messages on to sessions, up to the limit on the work for one mailbox message
+    /// or timer of the queue.
     fn work(&mut self);
 
-    /// Ends the queue's turn. Returns the answers that the outbox has to send.
+    /// Called when the queue has finished handling a mailbox message or a timer. Returns the
+    /// answers that the outbox has to send.
     fn flush(&mut self, now_ms: u64) -> Vec<Effect>;
 
     /// When [`FanOut::work`] and [`FanOut::flush`] have to be called even if nothing happens.
@@ -87,7 +92,8 @@ pub struct TransientQueue {
     deferred: DeferredBatches,
     /// The batches that wait because dead letters pile up.
     throttled: PendingBatches,
-    /// `None` unless this queue is an inbox.
+    /// Passes this queue's messages on to a protocol's subscribers on this node. `None` unless this
+    /// queue is such an inbox.
     inbox: Option<Box<dyn FanOut>>,
     /// The effects of the entry that is being applied.
     effects: Vec<Effect>,
@@ -322,7 +328,8 @@ impl TransientQueue {
 
     /// Applies the waiting batches that the throttle admits now.
     fn apply_throttled(&mut self, now_ms: u64) {
-        // A limit of 0 bytes takes one batch at a time. Each can make the dead letters too many.
+        // A limit of 0 bytes takes one batch at a time, because any batch can add enough dead
+        // letters to start the throttle again.
         let bytes_max = 0;
         loop {
             let throttled_ms = self.machine.base().throttles_publishes().then_some(now_ms);
@@ -373,8 +380,8 @@ impl TransientQueue {
         self.apply_entry(batch, now_ms);
     }
 
-    /// Applies `entry` to the machine as if it had been committed to a log, keeps it if it holds
-    /// messages, and performs its effects.
+    /// Applies `entry` to the machine as if it had been committed to a log, keeps the entry if it
+    /// holds messages, and passes its effects on to the sessions.
     fn apply_entry(&mut self, entry: Bytes, now_ms: u64) {
         self.index += 1;
         self.time_ms = self.time_ms.max(now_ms);
@@ -419,8 +426,8 @@ impl TransientQueue {
         }
     }
 
-    /// Ends the queue's turn: sends dead letters and all that the outbox has, goes on with a
-    /// deletion, reports statistics and frees entries.
+    /// Finishes the handling of a mailbox message or a timer: sends dead letters and all that the
+    /// outbox has, goes on with a deletion, reports statistics and frees entries.
     fn flush(&mut self, now_ms: u64) {
         if !self.throttled.is_empty() {
             self.apply_throttled(now_ms);
@@ -449,7 +456,8 @@ impl TransientQueue {
         }
 
         self.report_statistics(now_ms);
-        // A basic.get without acknowledgement removes its message before that is fetched.
+        // A basic.get without acknowledgement removes its message from the machine before the
+        // message is fetched. So no entry is freed while such a fetch is pending.
         if !self.outbox.has_unread_get() {
             for index in self.freed.drain(..) {
                 self.entries.remove(index);
@@ -596,8 +604,7 @@ impl StreamLog for EntryReader<'_> {
         self.machine
     }
 
-    /// Returns an entry's time and payload. The time is always 0: transient queues do not record
-    /// it.
+    /// Returns an entry's time and payload. The time is always reported as 0.
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
         Some((0, self.entries.entry(index)?))
     }

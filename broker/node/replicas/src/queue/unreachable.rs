@@ -44,8 +44,9 @@ impl UnreachableNodes {
         }
     }
 
-    /// Must be called when this replica becomes the leader: the commands of the previous leader may
-    /// not have been committed, so they are repeated.
+    /// Must be called when this replica becomes the leader. Makes it report all unreachable nodes
+    /// to the state machine again, because the previous leader's reports may not have been
+    /// committed.
     pub(super) fn became_leader(&mut self) {
         for unreachable in self.nodes.values_mut() {
             unreachable.is_reported = false;

@@ -1,5 +1,10 @@
-//! The actor that runs this node's metadata replica and the owner of its queue replicas. It
-//! provides their mailbox, timer and clock, and the threads that queue and exchange actors run on.
+//! The actor that runs this node's metadata replica, and the [`Owner`] that starts and ends its
+//! queue replicas. It provides their mailbox, timer and clock, and the threads that queue and
+//! exchange actors run on.
+//!
+//! A *rollout* is the work that newly applied metadata entries cause on this node: update the
+//! exchanges, publish the new catalog (the metadata as readers see them), then start and end queue
+//! replicas.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -50,7 +55,7 @@ const ORPHAN_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The node's services and settings that the actor needs.
 pub struct Environment {
-    /// The published catalog.
+    /// The catalog: this node's published copy of the metadata.
     pub view: View,
     /// Locates actors, sessions and leaders.
     pub directory: Arc<Directory>,
@@ -61,7 +66,7 @@ pub struct Environment {
     /// Other nodes that this node knows from its configuration or from joining, not from the
     /// metadata.
     pub peers: Vec<Peer>,
-    /// Those of `peers` that come from the configuration.
+    /// The nodes among `peers` that come from the configuration.
     pub seeds: Vec<NodeId>,
     /// The placement epoch that added this node to the metadata group; `u64::MAX` for a founding
     /// node.
@@ -95,7 +100,7 @@ pub struct Environment {
     pub dormancy: Dormancy,
     /// When a queue's leader moves to the node of its clients; `None` if leaders do not.
     pub affinity: Option<Affinity>,
-    /// The thread of the sweep.
+    /// The thread of the sweep, the background task that looks after dormant replicas.
     pub sweep_arbiter: ArbiterHandle,
     /// Where transient queues keep their messages.
     pub transient_pool: Pool,
@@ -103,7 +108,7 @@ pub struct Environment {
     pub kinds: Kinds,
     /// Becomes true once this incarnation is recorded as alive in the metadata.
     pub ready: watch::Sender<bool>,
-    /// Whether this node is draining.
+    /// Publishes whether this node is draining, that is, in maintenance mode.
     pub drains: watch::Sender<bool>,
     /// Why the node must close its clients' connections and accept no new ones, if it must.
     pub cut_off: watch::Sender<Option<CutOff>>,
@@ -201,7 +206,8 @@ impl Start for Starter {
     }
 }
 
-/// The actor that runs this node's metadata replica and the owner of its queue replicas.
+/// The actor that runs this node's metadata replica, and starts and ends its queue replicas as the
+/// metadata say.
 pub struct ReplicasActor {
     metadata: MetadataReplica,
     queues: Owner,
@@ -275,7 +281,8 @@ impl ReplicasActor {
         (ctx.run(actor), client, sweep)
     }
 
-    /// Lets the metadata replica do its pending work, and carries out the rollout that results.
+    /// Lets the metadata replica propose and apply entries, and carries out the changes of
+    /// exchanges and queues that result. Marks the node as ready once it has joined its cluster.
     /// Stops the node if the replica fails or panics.
     fn drive(&mut self, ctx: &mut Context<Self>) {
         let rollout = match contain(|| self.metadata.drive(own_ms())) {
@@ -286,15 +293,15 @@ impl ReplicasActor {
         if let Some(rollout) = rollout {
             self.carry_out(rollout, ctx);
         } else if self.metadata.has_joined() && !*self.ready.borrow() {
-            // Only now that no rollout is pending is the catalog published that includes the
-            // joining.
+            // The node becomes ready only when no rollout is pending, because only then does the
+            // published catalog show that it has joined.
             self.client.note_advance(own_ms());
             self.ready.send_replace(true);
         }
     }
 
-    /// Stops the node if it has a membership conflict with the existing cluster, and restarts it if
-    /// its incarnation is too low.
+    /// Stops the node if it has a membership conflict with the existing cluster. Restarts the node
+    /// if the cluster remembers a higher incarnation number than that of this process.
     fn check_membership(&self) {
         if let Some(conflict) = self.metadata.conflict() {
             fatal::membership_conflict(conflict);
@@ -304,8 +311,9 @@ impl ReplicasActor {
         }
     }
 
-    /// Performs the effects of applied entries in order: updates the exchanges, publishes the
-    /// catalog, then updates the queues. The actor handles no other message meanwhile.
+    /// Carries out what newly applied metadata entries require, in order: updates the exchanges,
+    /// publishes the catalog, then updates the queues. The actor handles no other message
+    /// meanwhile.
     fn carry_out(&mut self, rollout: Rollout, ctx: &mut Context<Self>) {
         for step in rollout.exchanges {
             match step {
@@ -325,8 +333,9 @@ impl ReplicasActor {
         ctx.wait(completion);
     }
 
-    /// Publishes a rollout's catalog and updates the queues, once the exchanges have their new
-    /// bindings. Stops the node if the catalog says that it was removed.
+    /// Publishes the new catalog and updates the queue replicas. Called once the exchanges have
+    /// their new bindings. Stops the node if the catalog says that the node was removed from its
+    /// cluster.
     fn complete_rollout(&mut self, applied: Unpublished, ctx: &mut Context<Self>) {
         let decisions = self.metadata.publish(applied);
         self.queues.reconcile(decisions);
@@ -346,8 +355,8 @@ impl ReplicasActor {
         self.exchanges.insert(id, actor);
     }
 
-    /// Returns a future for each exchange in `updates` that still exists. It sends the exchange its
-    /// binding changes in order, and completes once connections can see them.
+    /// Returns a future for each exchange in `updates` that still exists. Each future sends its
+    /// exchange the binding changes in order, and completes once connections can see them.
     fn update_exchanges(
         &self,
         updates: Updates,
@@ -367,7 +376,8 @@ impl ReplicasActor {
         futures
     }
 
-    /// Advances the metadata replica's timeouts, and tells the rest of the node its state.
+    /// Advances the metadata replica's timeouts. Also tells the rest of the node whether it is cut
+    /// off, whether it leads the metadata, and whether metadata changes make progress.
     fn tick(&mut self, ctx: &mut Context<Self>) {
         self.metadata.tick();
 

@@ -1,5 +1,6 @@
-//! The actor of one exchange on one node: it owns the matcher, changes it, and publishes each new
-//! version.
+//! The actor of one exchange on one node. It owns the exchange's *matcher*, the index of its
+//! bindings by which messages are routed. It changes the matcher, and publishes each new version to
+//! the connections.
 //!
 //! Messages do not come here; connections route with the published matcher.
 //!
@@ -8,9 +9,9 @@
 //!                <------ done --------
 //! ```
 //!
-//! The metadata actor awaits the answer before it publishes the catalog with the new bindings, and
-//! with it a new routing version: a reader that sees that version also sees these routes or newer
-//! ones.
+//! The metadata actor awaits this actor's answer before it publishes the catalog with the new
+//! bindings and a new routing version. So a connection that sees that version also sees these
+//! routes or newer ones.
 //!
 //! If an update panics, the matcher is rebuilt from the catalog's bindings. If that panics too, the
 //! exchange refuses messages on this node, and each later change of its bindings tries the rebuild
@@ -45,14 +46,14 @@ pub struct ExchangeRoutes {
 pub struct NeedsRebuild;
 
 impl ExchangeActor {
-    /// Starts the actor without bindings; existing ones are sent to it like new ones. An exchange
-    /// must have only one actor on a node.
+    /// Starts the actor of `exchange` without bindings; the caller sends it the existing bindings
+    /// as if they were new. An exchange must have only one actor on a node.
     pub fn start(arbiter: &ArbiterHandle, exchange: Arc<Exchange>) -> Addr<Self> {
         Self::start_in_arbiter(arbiter, move |_| Self(ExchangeRoutes::new(exchange)))
     }
 
-    /// Sends an exchange its updates in order, and returns once connections can see them. `catalog`
-    /// is the state after the last update.
+    /// Sends binding updates to an exchange's actor in order, and returns once connections route by
+    /// them. `catalog` is the metadata after the last update.
     pub async fn apply(actor: Addr<Self>, updates: Vec<Update>, catalog: Arc<Catalog>) {
         for update in updates {
             let Ok(result) = actor.send(update).await else {
@@ -162,7 +163,8 @@ impl Actor for ExchangeActor {
     type Context = Context<Self>;
 }
 
-/// One change of an exchange's bindings. Answered when every reader can see it.
+/// One change of an exchange's bindings. The exchange's actor answers once all connections on this
+/// node can see the change.
 #[derive(Clone, Debug, Message)]
 #[rtype(result = "Result<(), NeedsRebuild>")]
 pub enum Update {
@@ -180,8 +182,8 @@ impl Handler<Update> for ExchangeActor {
     }
 }
 
-/// Replaces the matcher with one for this catalog's bindings. Answered when every reader can see
-/// it.
+/// Tells an exchange's actor to rebuild its matcher from this catalog's bindings. The actor answers
+/// once all connections on this node can see the new matcher.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct Rebuild(Arc<Catalog>);

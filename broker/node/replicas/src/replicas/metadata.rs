@@ -10,6 +10,12 @@
 //! request is repeated until it has been applied, so it may be logged twice; the machine skips
 //! duplicates.
 //!
+//! The *catalog* is the metadata at one position of their log. A *rollout* is the work that newly
+//! applied entries cause on this node. A *barrier* asks the other nodes to confirm that they have
+//! applied an entry. A *read lease* is the time for which a node may route by its copy of the
+//! metadata. An *incarnation* is one lifetime of a node's process; it has *joined* once the
+//! metadata record it as alive.
+//!
 //! The replica has no actor and no clock: its shell, `replicas/actor.rs`, passes it the incoming
 //! messages and the time, and carries out its rollouts.
 
@@ -50,7 +56,7 @@ pub use membership::Conflict;
 
 /// The interval at which the shell calls [`MetadataReplica::tick`].
 pub const TICK_MS: u64 = 100;
-/// Ticks after which an unanswered request is sent again.
+/// Ticks after which this node sends an unanswered change request to the leader again.
 const REPEAT_TICKS: u32 = 5;
 /// A request fails if neither it nor any other request of this node was answered for this many
 /// ticks.
@@ -58,7 +64,8 @@ const REQUEST_TIMEOUT_TICKS: u32 = 100;
 /// The interval in ticks at which the node resends "session ended" notices that queues have not
 /// acknowledged.
 const SESSION_ENDS_RETRY_TICKS: u64 = 10;
-/// Ticks after which [`Inbound::NodeLeaving`] expires.
+/// Ticks after which the metadata replica forgets a node's announcement that it is about to leave
+/// the cluster ([`Inbound::NodeLeaving`]).
 const LEAVING_TICKS: u32 = 50;
 /// Ticks that a node without data waits before it bootstraps a cluster with others that have no
 /// data either.
@@ -68,12 +75,13 @@ const OPEN_REQUESTS_MAX: usize = 65_536;
 /// How many of this node's unanswered requests are sent to the leader at a time. The others wait,
 /// because repeating all requests of a burst would keep the leader from finishing any.
 const SENT_REQUESTS_MAX: usize = 256;
-/// The size in bytes from which a log entry takes no further change. It keeps the entry within its
-/// limited number of ids, because a change has at least 16 bytes for each id that it needs.
+/// The size in bytes from which a log entry takes no further change. An entry can assign only a
+/// limited number of ids to new objects, and a change has at least 16 bytes for each id that it
+/// needs. So this size keeps the entry within that number.
 const ENTRY_BYTES_MAX: usize = 16 * warren_machines::metadata::IDS_MAX as usize;
 /// The number of uncommitted entries at which the leader stops proposing, and collects changes for
-/// the next entry. Each entry costs every node a copy of the paths that it changes in the catalog,
-/// and a barrier.
+/// the next entry. Fewer entries are cheaper: for each one, every node copies the changed parts of
+/// the catalog, and has to confirm that it has applied the entry.
 const UNCOMMITTED_ENTRIES_MAX: u64 = 2;
 
 /// The node's services and settings that the replica needs.
@@ -89,7 +97,7 @@ pub struct Setup {
     /// Other nodes that this one knows from its configuration or from joining, not from the
     /// metadata.
     pub peers: Vec<Peer>,
-    /// Those of `peers` that come from the configuration.
+    /// The nodes among `peers` that come from the configuration.
     pub seeds: Vec<NodeId>,
     /// The epoch of the command that added this node; `u64::MAX` for one of the cluster's first
     /// nodes.
@@ -163,7 +171,7 @@ pub enum Decision {
     Joined,
 }
 
-/// Events from other nodes, apart from Raft messages.
+/// Events from other nodes for the metadata replica, apart from Raft messages.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 pub enum PeerEvent {
@@ -177,13 +185,14 @@ pub enum PeerEvent {
     /// The introduction that a peer sends when its peer link connects. It describes the cluster
     /// that the peer belongs to.
     Introduced(Introduction),
-    /// Another node asks to be told once this one has applied an entry. It delays its answer to a
-    /// client until then.
+    /// Another node asks to be told once this node has applied a metadata entry. The other node
+    /// delays its answer to a client until then.
     BarrierAsked(NodeId, Barrier),
     /// The reply to this node's [`Barrier`] request: the other node has applied the requested log
     /// entry.
     BarrierPassed(NodeId, BarrierPassed),
-    /// Another node renews its read lease.
+    /// Another node asks to renew its read lease, which allows it to route by its copy of the
+    /// metadata.
     LeaseAsked(NodeId, LeaseRequest),
     /// The reply to this node's [`LeaseRequest`].
     LeaseGranted(NodeId, LeaseGrant),
@@ -200,9 +209,9 @@ pub enum ExchangeStep {
     End(u64),
 }
 
-/// The work that results from applied entries. The shell first starts and stops exchanges, then
-/// sends each its updates, both in order. Once readers see the updates, it calls
-/// [`MetadataReplica::publish`].
+/// The work that newly applied metadata entries cause on this node. The caller first starts and
+/// stops the exchanges' actors, and then sends each exchange its binding updates, both in order.
+/// Once connections see the updates, the caller calls [`MetadataReplica::publish`].
 #[must_use]
 pub struct Rollout {
     /// The exchange actors to start and stop.
@@ -238,7 +247,7 @@ pub struct Unpublished {
 }
 
 impl Unpublished {
-    /// The catalog after all of the rollout's updates.
+    /// The metadata after all of the newly applied entries.
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
     }
@@ -248,8 +257,9 @@ impl Unpublished {
 struct Answer {
     outcome_tx: oneshot::Sender<Outcome>,
     outcome: Outcome,
-    /// Whether the change is one of the topology ([`Change::is_topology`]), whose barrier a lagging
-    /// node may defer.
+    /// Whether the change is an everyday one such as a declaration or a binding
+    /// ([`Change::is_topology`]). A lagging node may confirm such a change before it has applied
+    /// it, and make its own clients wait instead.
     is_topology: bool,
 }
 
@@ -292,10 +302,10 @@ pub struct MetadataReplica {
     role: Role,
     /// This node's requests without an outcome, by their ids.
     requests: BTreeMap<u64, OpenRequest>,
-    /// The id of the latest request for each change that several requesters can share. A tick
-    /// removes the ids of requests that have ended.
+    /// For each change that several requesters can share, the id of the latest request for it. A
+    /// tick removes the ids of requests that have ended.
     shared_requests: BTreeMap<Shared, u64>,
-    /// For how many ticks requests have waited without an answer to any.
+    /// For how many ticks this node has had open requests, and none of them was answered.
     unanswered_ticks: u32,
     barriers: barriers::Barriers,
     /// The request number of the next [`Barrier`] that this node sends.
@@ -313,7 +323,7 @@ pub struct MetadataReplica {
     /// Replies to requesters, which wait until every reachable node has applied what this one has
     /// published.
     answers: Vec<Answer>,
-    /// Nodes that have begun or stopped to drain according to the applied entries.
+    /// Nodes that have entered or left maintenance mode according to the applied entries.
     drain_changes: Vec<NodeId>,
     /// The list of nodes has changed, and the peer links were not told yet.
     nodes_changed: bool,
@@ -328,13 +338,13 @@ pub struct MetadataReplica {
     reconciler: Reconciler,
     /// Whether this incarnation is recorded as alive in the metadata.
     joined: bool,
-    /// This incarnation's sessions with lower numbers have ended: the node was marked down while
-    /// they were open.
+    /// This incarnation's sessions with numbers below this one have ended, because the cluster
+    /// marked the node as down while they were open.
     sessions_from: u64,
     /// The cluster membership that each peer last announced when its peer link connected.
     introductions: BTreeMap<NodeId, Introduction>,
-    /// The node has started with data but without a cluster id, and no peer that it had met before
-    /// has named one yet.
+    /// Whether the node has started with data but without a cluster id, and none of the peers that
+    /// it had met before has told it a cluster id yet.
     awaits_first_peer: bool,
     /// Consecutive ticks in which this node had no data, and no other node listed it as a member.
     unlisted_ticks: u32,
@@ -343,8 +353,8 @@ pub struct MetadataReplica {
     /// Nodes that are about to leave the cluster, with the ticks since the last
     /// [`Inbound::NodeLeaving`].
     leaving: BTreeMap<NodeId, u32>,
-    /// The index of the entry that declared the newest queue which this node's store held at the
-    /// start; 0 if it held none.
+    /// The index of the metadata entry that declared the newest queue in this node's store, as of
+    /// the node's start; 0 if the store held no queue.
     last_declaration: u64,
     ticks: u64,
     /// This node's clock when the replica was last driven.
@@ -352,9 +362,9 @@ pub struct MetadataReplica {
 }
 
 impl MetadataReplica {
-    /// Opens the replica, and tells the peer links which cluster this node belongs to. They must
-    /// not connect before that. `now_ms` is this node's clock. [`MetadataReplica::begin`] must
-    /// follow.
+    /// Opens the metadata replica, and tells the peer links which cluster this node belongs to. The
+    /// peer links must not connect before that. `now_ms` is this node's clock.
+    /// [`MetadataReplica::begin`] must follow.
     ///
     /// # Errors
     ///
@@ -427,8 +437,8 @@ impl MetadataReplica {
         Ok(replica)
     }
 
-    /// Announces this incarnation to the cluster. Returns the work that the shell must do for the
-    /// stored metadata, such as starting the exchanges' actors.
+    /// Starts the opened replica, and announces this process to the cluster. Returns the work that
+    /// the caller must do for the stored metadata, such as starting the exchanges' actors.
     pub fn begin(&mut self) -> Rollout {
         self.shell.detect_unreachable_members();
         self.shell.handle(self.setup.directory.sick_nodes_event());
@@ -458,15 +468,17 @@ impl MetadataReplica {
         self.joined
     }
 
-    /// Whether metadata changes make progress: the replica has a leader and its read lease, and has
-    /// not had to repeat requests without getting any answer.
+    /// Whether metadata changes make progress: the replica knows a leader, this node holds its read
+    /// lease, and its open requests have not gone unanswered for so long that they had to be
+    /// repeated.
     pub fn is_advancing(&self) -> bool {
         let has_lease = self.setup.client.view().lease().is_held();
         self.shell.core().leader().is_some() && has_lease && self.unanswered_ticks < REPEAT_TICKS
     }
 
-    /// Proposes pending changes and applies committed entries. The caller must carry out the
-    /// returned rollout before it passes anything else to the replica.
+    /// Proposes pending metadata changes and applies committed entries. Returns the work that the
+    /// applied entries cause, if any. The caller must carry out that work before it passes anything
+    /// else to the replica.
     pub fn drive(&mut self, now_ms: u64) -> Result<Option<Rollout>, Error> {
         self.now_ms = now_ms;
         self.send_new_requests();
@@ -483,7 +495,8 @@ impl MetadataReplica {
         Ok(self.handle_outputs(outputs))
     }
 
-    /// Whether this replica leads, and has changes that should not wait for more to join them.
+    /// Whether this replica leads, and should propose its collected changes now rather than wait
+    /// for more.
     fn should_propose(&self) -> bool {
         // This counts the uncommitted entries and not the unapplied ones, because applying also
         // waits for this node's own disk.
@@ -495,6 +508,8 @@ impl MetadataReplica {
 
     /// Proposes one log entry with the oldest of the collected changes.
     fn propose_entry(&mut self, now_ms: u64) {
+        // While a new queue could get the id of a stored one, propose an empty entry, which only
+        // advances the log.
         let count = if self.may_reuse_id() {
             0
         } else {
@@ -519,8 +534,8 @@ impl MetadataReplica {
         rollout
     }
 
-    /// Handles the Raft group's outputs. Returns a rollout if they include a restored snapshot or
-    /// an effect of an applied entry.
+    /// Handles the Raft group's outputs. If they include a restored snapshot or an effect of an
+    /// applied entry, returns the work that this causes for exchanges and queues.
     fn handle_outputs(&mut self, outputs: Vec<Output<Effect>>) -> Option<Rollout> {
         let mut rollout = Rollout::empty();
         let mut needs_rollout = false;
@@ -551,16 +566,18 @@ impl MetadataReplica {
         None
     }
 
-    /// Records that readers see all entries up to `index`, and releases the barriers and lease
-    /// grants that waited for them.
+    /// Records that readers on this node see all metadata entries up to `index`. Then answers the
+    /// other nodes' barriers, and accepts the grants of this node's read lease, that waited for
+    /// those entries.
     fn set_published_index(&mut self, index: u64) {
         self.published_index = index;
         self.answer_barriers();
         self.update_lease();
     }
 
-    /// Publishes the catalog of a rollout. Returns the decisions about queues, which the owner of
-    /// this node's replicas must apply before [`MetadataReplica::finish_rollout`].
+    /// Makes the catalog after newly applied entries visible to this node's readers. Returns those
+    /// entries' decisions about queues, which the caller must apply to this node's queue replicas
+    /// before [`MetadataReplica::finish_rollout`].
     pub fn publish(&mut self, applied: Unpublished) -> Vec<Decision> {
         let catalog = applied.catalog;
         self.use_version(catalog.version());
@@ -608,11 +625,12 @@ impl MetadataReplica {
         }
     }
 
-    /// Ends a rollout after the owner of this node's replicas has applied its decisions, and starts
-    /// the barriers that its answers wait for. [`MetadataReplica::drive`] must follow.
+    /// Ends the work for newly applied entries, after the caller has applied their decisions to
+    /// this node's queue replicas. Starts the barriers that hold back the replies to requesters
+    /// until the other nodes have applied the entries too. [`MetadataReplica::drive`] must follow.
     pub fn finish_rollout(&mut self) {
-        // Every local queue must know its latest placement first: a leader with a stale one would
-        // move its group back.
+        // Only now may the node count as up to date, because every local queue must know its latest
+        // placement first. A leader with a stale placement would move its group back.
         if self.joined {
             self.setup.directory.caught_up();
         }
@@ -641,8 +659,9 @@ impl MetadataReplica {
         }
     }
 
-    /// Who made `request`. Returns `None` for the requests of others that this node applies before
-    /// it has joined, which are history to it.
+    /// Who made `request`, for the events that report metadata changes. Returns `None` for other
+    /// nodes' requests that this node applies before it has joined: it is only replaying those, so
+    /// they cause no events.
     fn author_of(&self, request: Request) -> Option<Author> {
         if !self.is_own_request(request) {
             return self.joined.then_some(Author::OtherNode);
@@ -724,8 +743,8 @@ impl MetadataReplica {
         }
     }
 
-    /// Handles an incarnation that the metadata now record as alive. That ends all earlier
-    /// incarnations of its node.
+    /// Handles a node's process that the metadata now record as alive. All earlier processes
+    /// (incarnations) of that node have then ended.
     fn on_node_up(&mut self, process: NodeIncarnation) {
         if process == self.setup.announce.process {
             self.mark_joined();
@@ -746,7 +765,8 @@ impl MetadataReplica {
         self.suggest_feature_flags();
     }
 
-    /// Handles an incarnation that the metadata now record as down, which may be this one.
+    /// Handles a node's process that the metadata now record as down. If that is this very process,
+    /// the node closes its clients' connections and rejoins.
     fn on_node_down(&mut self, process: NodeIncarnation) {
         if self.joined {
             let node = self.name_of(process.node);
@@ -786,7 +806,7 @@ impl MetadataReplica {
         self.announce();
     }
 
-    /// Asks the cluster to record this incarnation as alive.
+    /// Asks the cluster to record this process of the node as alive.
     fn announce(&self) {
         let announcement = &self.setup.announce;
         self.setup.client.submit_later(Change::NodeUp {
@@ -800,8 +820,8 @@ impl MetadataReplica {
         });
     }
 
-    /// Notes that the metadata record this incarnation as alive. All earlier changes have been
-    /// applied here by then.
+    /// Notes that this node has joined its cluster: the metadata record this process as alive. All
+    /// earlier metadata changes have been applied here by then.
     fn mark_joined(&mut self) {
         if self.joined {
             return;
@@ -873,6 +893,8 @@ impl MetadataReplica {
         }
     }
 
+    /// Records the replica's new Raft role. Drops the unproposed changes if it does not lead, and
+    /// takes up a leader's duties if it has just become the leader.
     fn on_role_changed(&mut self, role: Role) {
         let previous_role = std::mem::replace(&mut self.role, role);
         if role != Role::Leader {
@@ -906,16 +928,18 @@ impl MetadataReplica {
             });
         }
 
-        // The previous leader's clients hold their messages until this one has marked its node
-        // down.
+        // Look for unreachable nodes at once. If the previous leader's node has failed, its clients
+        // hold their messages until this leader has marked that node as down.
         self.unreachable_ticks.clear();
         self.watch_nodes();
     }
 
-    /// Sends those of the [`SENT_REQUESTS_MAX`] oldest requests to the leader that were never sent.
+    /// Sends the open requests to the leader that were never sent, but only those among the
+    /// [`SENT_REQUESTS_MAX`] oldest.
     fn send_new_requests(&mut self) {
         if !self.requests.is_empty() && self.joined && !self.is_live(self.setup.io.node) {
-            // A new client's transient queue would be refused if it overtook the announcement.
+            // A new client's transient queue would be refused if its declaration overtook the
+            // announcement that this node is alive again.
             tracing::debug!("requests wait until this node is marked alive again");
             return;
         }
@@ -1064,7 +1088,8 @@ impl MetadataReplica {
     /// Handles a change request from this node. [`MetadataReplica::drive`] must follow.
     pub fn submit(&mut self, message: Submit) {
         let id = message.request.id;
-        // A request without a command only waits until the published routes are in force.
+        // A request without a command only waits until all nodes route by the bindings that this
+        // node has published.
         let Some(command) = message.command else {
             if let Some(outcome_tx) = message.answer {
                 self.put_in_force(outcome_tx);
@@ -1072,6 +1097,7 @@ impl MetadataReplica {
             return;
         };
 
+        // If an equal request is open already, wait for its outcome instead of making another.
         if let Some(key) = message.shared {
             if let Some(earlier_id) = self.shared_requests.get(&key)
                 && let Some(earlier_request) = self.requests.get_mut(earlier_id)
@@ -1094,8 +1120,8 @@ impl MetadataReplica {
             age_ticks: 0,
             sent_at_age: None,
         };
-        // The node's own changes, such as the end of another node, do not wait behind those of
-        // clients.
+        // The node's own changes, such as marking another node as down, are sent at once, so that
+        // they do not wait behind those of clients.
         if request.outcome_txs.is_empty() {
             let command = request.mark_sent();
             self.send_to_leader(command);
@@ -1127,7 +1153,8 @@ impl MetadataReplica {
         self.peers.get(&node).is_some_and(|state| state.is_up())
     }
 
-    /// Records a peer's new state, and checks the barriers and suspicions that depend on it.
+    /// Records a peer's new state. Then checks again the barriers that wait for that peer, and
+    /// whether the peer is suspected of being down.
     fn on_peer_changed(&mut self, node: NodeId, state: PeerState) {
         tracing::debug!(node = self.name_of(node), ?state, "peer");
         self.peers.insert(node, state);
@@ -1137,8 +1164,8 @@ impl MetadataReplica {
     }
 }
 
-/// How many of the first `commands` go into one log entry. An entry has a limited number of ids,
-/// and a change takes many of them if it is made of many smaller changes.
+/// How many of the first `commands` go into one log entry. An entry can assign only a limited
+/// number of ids to new objects, and a change that consists of many smaller changes needs many ids.
 fn count_fitting_in_entry(commands: &[Bytes]) -> usize {
     let mut entry_bytes = 0;
     for (count, command) in commands.iter().enumerate() {

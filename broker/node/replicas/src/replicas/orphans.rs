@@ -11,18 +11,21 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 use warren_machines::metadata::{Catalog, NodeIncarnation, Outcome};
 use warren_proto::record::SessionId;
 
-/// The limit for sessions with a deletion in flight. The others wait for a later sweep.
+/// The most sessions for which a deletion of exclusive queues may be in flight. Further sessions
+/// wait for a later search.
 const IN_FLIGHT_MAX: usize = 256;
 
 /// Finds and deletes exclusive queues whose connections have closed.
 pub(crate) struct Orphans {
     node_incarnation: NodeIncarnation,
-    /// Sessions whose end was submitted and has no outcome yet.
+    /// The ended sessions whose exclusive queues this node has asked the metadata to delete, each
+    /// with the receiver for the pending outcome.
     in_flight: BTreeMap<SessionId, oneshot::Receiver<Outcome>>,
 }
 
 impl Orphans {
-    /// Watches the sessions of the incarnation `node_incarnation`.
+    /// Creates a watcher for the exclusive queues of the sessions of one process,
+    /// `node_incarnation`.
     pub(crate) fn new(node_incarnation: NodeIncarnation) -> Self {
         Self {
             node_incarnation,
@@ -31,8 +34,8 @@ impl Orphans {
     }
 
     /// Calls `submit_end` for each session that owns exclusive queues and is no longer open, so
-    /// that they are deleted. Calls it again for a session if the previous request has completed or
-    /// timed out, and the queues still exist.
+    /// that those queues are deleted. Calls it again for a session if the previous request has
+    /// completed or timed out, and the queues still exist.
     pub(crate) fn sweep(
         &mut self,
         catalog: &Catalog,

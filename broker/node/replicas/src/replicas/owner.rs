@@ -1,5 +1,9 @@
 //! The shell of [`Replicas`]: looks up stored replicas, starts queue actors, passes metadata
 //! changes on to them, and deletes the data of removed replicas.
+//!
+//! The [`Owner`] is so called because it alone starts and ends this node's queue replicas. To
+//! *retire* a replica is to end it and delete its messages, because it is no longer a member of its
+//! Raft group.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -17,7 +21,7 @@ use super::{Effect, Event, Leftover, Record, Replicas, Stored};
 use crate::queue::environment::Environment;
 use crate::queue::handle::Handle;
 
-/// What other threads report about replicas.
+/// What other threads report to the `Owner` of this node's queue replicas.
 #[derive(Clone, Debug, Message)]
 #[rtype(result = "()")]
 pub enum OwnerEvent {
@@ -25,7 +29,7 @@ pub enum OwnerEvent {
     Retired(GroupId),
 }
 
-/// Tells the owner when the log writer has deleted a removed replica's data.
+/// Sends `OwnerEvent::Retired` when the log writer has deleted a removed replica's data.
 struct RetirementListener(MailboxRef<OwnerEvent>);
 
 impl Persisted for RetirementListener {
@@ -46,9 +50,9 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Creates an owner without replicas. The caller must pass the messages that arrive in
-    /// `notices` to [`Owner::notice`]. `skipped_entries` are the entries of the metadata's log that
-    /// an operator has ordered to skip.
+    /// Creates the manager of this node's queue replicas, with no replicas yet. The caller must
+    /// pass the messages that arrive in `notices` to [`Owner::notice`]. `skipped_entries` are the
+    /// entries of the metadata's log that an operator has ordered to skip.
     pub fn new(
         environment: Arc<Environment>,
         notices: MailboxRef<OwnerEvent>,
@@ -66,7 +70,7 @@ impl Owner {
         }
     }
 
-    /// Read access to the core.
+    /// Read access to the state of each queue replica on this node.
     pub fn replicas(&self) -> &Replicas {
         &self.replicas
     }
@@ -74,8 +78,8 @@ impl Owner {
     /// Applies the metadata's decisions to this node's queue replicas. The catalog that contains
     /// these decisions must already be published.
     pub fn reconcile(&mut self, mut decisions: Vec<Decision>) {
-        // The joining is handled last. After a snapshot, the deletions from before the joining are
-        // among the later decisions.
+        // Handle `Joined` last. After a snapshot install, deletions that happened before this node
+        // joined can come after `Joined` in the list.
         decisions.sort_by_key(|decision| matches!(decision, Decision::Joined));
         let mut deleted_groups = BTreeSet::new();
         for decision in &decisions {
@@ -86,7 +90,8 @@ impl Owner {
 
         for decision in decisions {
             let event = match decision {
-                // A queue that is declared and deleted in the same rollout never starts.
+                // A queue that is declared and deleted within the same list of decisions never
+                // starts.
                 Decision::Placed(queue) | Decision::Configured(queue)
                     if deleted_groups.contains(&queue.group) =>
                 {
@@ -117,7 +122,8 @@ impl Owner {
     fn count_if_created(&self, queue: &Queue) {
         let directory = &self.environment.directory;
         let is_new = queue.placement_epoch() == 0 && self.replicas.state(queue.group).is_none();
-        // Until this node is up to date, it applies declarations again.
+        // A node that is not up to date yet is replaying old declarations, which must not be
+        // counted again.
         if is_new && directory.is_up_to_date() && queue.first_leader() == Some(directory.node()) {
             directory.statistics().queue_created(queue);
         }
@@ -130,8 +136,8 @@ impl Owner {
         }
     }
 
-    /// Passes `event` to the core and performs its effects. Events that result from those are
-    /// handled in turn.
+    /// Passes `event` to `Replicas`, and carries out the effects that it returns. If an effect
+    /// causes a further event, that event is handled in the same way.
     fn handle(&mut self, event: Event) {
         let mut effects = Vec::new();
         let mut events = VecDeque::from([event]);
@@ -145,7 +151,8 @@ impl Owner {
         }
     }
 
-    /// Performs an effect. Returns an event if one results immediately.
+    /// Carries out one effect of `Replicas`, such as starting a queue's actor. Returns an event if
+    /// one results immediately.
     fn perform(&mut self, effect: Effect) -> Option<Event> {
         // The mailbox bound can be ignored: one message per metadata decision, and those depend on
         // operators and nodes, not on client traffic.
@@ -202,8 +209,8 @@ impl Owner {
         None
     }
 
-    /// Tells the other replicas of `queue` that this node's replica knows no placement, because a
-    /// forced recovery has abandoned it.
+    /// Tells the other replicas of `queue` that a forced recovery has abandoned this node's
+    /// replica. A status with placement epoch 0 means that.
     fn announce_abandoned(&self, queue: &Queue) {
         for &node in queue.replicas() {
             if node == self.environment.io.node {
@@ -232,7 +239,8 @@ impl Owner {
         })
     }
 
-    /// Builds [`Event::Joined`], with the queues' groups in the store that the core does not know.
+    /// Builds [`Event::Joined`]. It lists the queues' groups that are in the store, but for which
+    /// `Replicas` has no state.
     fn joined_event(&self) -> Event {
         let mut leftovers = Vec::new();
         for group in self.environment.io.stored_groups().unwrap_or_default() {
@@ -263,8 +271,8 @@ impl Owner {
         }
     }
 
-    /// Whether the metadata may lack entries. The store remembers lost ones after the configuration
-    /// has stopped naming them.
+    /// Whether the metadata's log may lack entries. The store remembers that entries were given up,
+    /// even after the configuration has stopped listing them as skipped.
     fn has_skipped_entries(&self) -> bool {
         match self.environment.io.stored(warren_machines::metadata::GROUP) {
             Ok(state) => self.skips_entries || state.is_some_and(|state| state.has_given_up),

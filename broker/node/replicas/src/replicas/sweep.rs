@@ -1,5 +1,5 @@
-//! The sweep: all work that concerns many replicas without an actor, at a pace that leaves the
-//! threads to the clients.
+//! The sweep: the background task that looks after this node's *dormant* replicas, which are idle
+//! and have no actor. It works in small paced steps, so that the threads stay free for clients.
 //!
 //! ```text
 //!   a node changes ─▶ a pass over all ─┐          ┌─▶ open: read it from the store ────────────┐
@@ -7,9 +7,13 @@
 //!                                                 └─▶ wake: if it has a chore, the urgent first ┘
 //! ```
 //!
-//! A pass sends nothing by itself, so a failover costs no envelope for a queue that nobody uses.
-//! What is to be done follows from each record (`queue/dormant.rs`); the sets here only say where
-//! to look.
+//! To *visit* a replica is to check what it needs. A *pass* visits all replicas once. A *chore* is
+//! work for which a replica must be woken, such as an expired message. A *digest* is a replica's
+//! term and last log index, by which two replicas find out whether one is behind.
+//!
+//! A pass sends nothing by itself, so a failover costs no network message for a queue that nobody
+//! uses. What a replica needs follows from its dormant record (`queue/dormant.rs`); the sets here
+//! only say which replicas to look at.
 //!
 //! The sweep uses no actor and no clock: its shell calls [`Sweep::step`] at the time that
 //! [`Sweep::next_step_ms`] returns. It has a thread of its own, because it waits for the disk.
@@ -30,20 +34,22 @@ use crate::queue::handle::{Handle, HandleStatus, SweepEvent};
 
 pub mod actor;
 
-/// A woken replica that has not finished after this time makes room for another. It may wait for a
-/// node that is down.
+/// A woken replica that is still at work after this time no longer counts against the limit for
+/// busy replicas, so the sweep may wake another. The slow replica may be waiting for a node that is
+/// down.
 const BUSY_MS_MAX: u64 = 2_000;
-/// The pause after which digests without an answer are first sent again. It doubles with each
-/// retry.
+/// The pause before the sweep first resends the log digests that a peer has not answered. It
+/// doubles with each retry.
 const RETRY_MS_MIN: u64 = 1_000;
-/// The longest pause before digests without an answer are sent again.
+/// The longest pause before the sweep resends the log digests that a peer has not answered.
 const RETRY_MS_MAX: u64 = 32_000;
-/// The id under which the sweep is listed among the running actors, to be told of changes of nodes.
-/// No group has this id, and as the highest one it is told last.
+/// The pseudo group id under which the sweep registers among the running actors, so that it is
+/// notified when a node's state changes. No group has this id, and as the highest id it is notified
+/// last.
 const LISTENER: GroupId = GroupId::MAX;
 
-/// How much the sweep does at a time. Each limit for one step is about a millisecond of work for
-/// the sweep, or for the replicas that it wakes.
+/// The rate limits of the sweep, the background task that looks after dormant replicas. Each limit
+/// for one step is about a millisecond of work for the sweep, or for the replicas that it wakes.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
     /// The pause between two steps.
@@ -52,12 +58,13 @@ pub struct Pace {
     pub visits: usize,
     /// How many replicas one step reads from the store.
     pub openings: usize,
-    /// How many digests one step sends to each peer.
+    /// How many digests (a replica's term and last log index) one step sends to each peer.
     pub digests: usize,
     /// How many replicas one step wakes.
     pub wake_ups: usize,
-    /// How many woken replicas may be at work. A client waits behind them at worst, and a slow disk
-    /// or peer slows the sweep.
+    /// How many replicas that the sweep has woken may be at work at the same time. This bounds the
+    /// work that a client's request can queue behind, and lets a slow disk or peer slow the sweep
+    /// down.
     pub busy_max: usize,
 }
 
@@ -74,8 +81,8 @@ impl Default for Pace {
     }
 }
 
-/// The dormant replicas that must exchange digests with one peer, because they do not know whether
-/// its replicas have the same log.
+/// The dormant replicas that must exchange digests (term and last log index) with one peer, because
+/// they do not know whether their counterparts on that peer have the same log.
 #[derive(Default)]
 struct Comparison {
     /// The groups whose digests have yet to be sent.
@@ -108,14 +115,15 @@ impl Comparison {
     }
 }
 
-/// What the sweep has done since it last had nothing to open or to wake.
+/// How many replicas the sweep has opened and woken since it last had no work, for a log line.
 struct Tally {
     since_ms: u64,
     opened: usize,
     woken: usize,
 }
 
-/// The progress of a pass over all replicas, in the order of their groups.
+/// The progress of a pass, in which the sweep checks each of this node's replicas once, in the
+/// order of their group ids.
 #[derive(Default)]
 struct Pass {
     /// The group from which the pass goes on.
@@ -130,28 +138,33 @@ struct BusyReplica {
     woken_ms: u64,
 }
 
-/// Opens, compares and wakes this node's dormant replicas, a bounded number at each step.
+/// Looks after this node's dormant (actorless) replicas: reads them from the store, compares their
+/// logs with those of the peers, and wakes the ones that have work. Each step handles a bounded
+/// number of replicas.
 pub struct Sweep {
     environment: Arc<Environment>,
     pace: Pace,
     handles: BTreeMap<GroupId, Arc<Handle>>,
-    /// The replicas to visit before the pass goes on.
+    /// The replicas to check next, ahead of the pass over all replicas.
     due: BTreeSet<GroupId>,
     pass: Pass,
-    /// The dormant replicas whose consumers hold messages. They do not wait for a pass.
+    /// The dormant replicas whose consumers hold unacknowledged messages. When a node changes,
+    /// these replicas are checked at once, ahead of the pass over all replicas.
     with_unacked: BTreeSet<GroupId>,
     /// The replicas that have not been read from the store yet.
     unopened: BTreeSet<GroupId>,
     /// The dormant replicas that must be woken, the most urgent first.
     chores: Schedule<Urgency>,
-    /// The dormant replicas that must be visited at a certain time.
+    /// The dormant replicas that must be checked again at a certain time, the earliest first.
     deadlines: Schedule<u64>,
+    /// For each peer, the replicas that have yet to compare their logs with it.
     comparisons: BTreeMap<NodeId, Comparison>,
     busy: Vec<BusyReplica>,
     /// When the last step ended.
     last_step_ms: u64,
     tally: Option<Tally>,
-    /// Whether the end of a sweep that only opened replicas has been logged. That is done once.
+    /// Whether the sweep has already logged the end of a stretch of work in which it only opened
+    /// replicas. It logs that only once.
     has_logged_opening: bool,
 }
 
@@ -190,8 +203,8 @@ impl<K: Copy + Ord> Schedule<K> {
     }
 }
 
-/// A mailbox that stands among those of the running actors, and tells the sweep whenever they are
-/// told that a node has changed.
+/// A mailbox that is registered like that of a running replica. It turns the notifications that all
+/// running replicas get when a node's state changes into an event for the sweep.
 #[derive(Debug)]
 struct Listener(MailboxRef<SweepEvent>);
 
@@ -266,7 +279,7 @@ impl Sweep {
         }
     }
 
-    /// Records a replica's handle, and makes the replica due for a visit.
+    /// Records a replica's handle, and schedules a check of what the replica needs.
     fn schedule_visit(&mut self, handle: Arc<Handle>) {
         let group = handle.group();
         // A replica that was removed must not replace the next one of its group.
@@ -279,7 +292,8 @@ impl Sweep {
         self.due.insert(group);
     }
 
-    /// Begins a pass over all replicas, and makes the retries of all digests due at once.
+    /// Begins to check all replicas again, because a node's state has changed. Also makes all
+    /// unanswered digests due for resending at once.
     fn begin_pass(&mut self) {
         self.pass.remaining = self.handles.len();
         self.due.extend(&self.with_unacked);
@@ -289,8 +303,8 @@ impl Sweep {
         }
     }
 
-    /// Compares the digests in a message from `peer` with this node's replicas. Answers with their
-    /// digests, unless the message is itself an answer.
+    /// Compares the log digests in a message from `peer` with this node's replicas. Answers with
+    /// the digests of this node's dormant replicas, unless the message is itself an answer.
     fn compare(&mut self, peer: NodeId, message: Digests, facts: &ClusterFacts<'_>) {
         let this_node = self.environment.io.node;
         let mut answers = Vec::new();
@@ -326,7 +340,8 @@ impl Sweep {
                 .any(|comparison| !comparison.unsent.is_empty())
     }
 
-    /// Whether all replicas are opened, compared and woken as far as they need to be.
+    /// Whether the sweep has no replica left to open, compare or wake, and awaits no answer from a
+    /// peer.
     pub fn is_done(&self) -> bool {
         !self.has_work()
             && self
@@ -347,7 +362,8 @@ impl Sweep {
         Some(due_ms.max(earliest_ms))
     }
 
-    /// The time of the first retry of digests or deadline of a replica, if there is any.
+    /// The earliest time at which unanswered digests must be resent or a replica's deadline comes,
+    /// if there is any.
     fn next_timer_ms(&self) -> Option<u64> {
         let first_deadline_ms = self.deadlines.first().map(|(at_ms, _)| at_ms);
         self.comparisons
@@ -358,7 +374,9 @@ impl Sweep {
             .min()
     }
 
-    /// Does a bounded part of the work. `now_ms` is read at the start, and again at the end.
+    /// Does a bounded part of the sweep's work: opens replicas, checks what replicas need, sends
+    /// digests to peers, and wakes the replicas that have work. `now_ms` is read at the start, and
+    /// again at the end.
     pub fn step(&mut self, now_ms: impl Fn() -> u64) {
         let environment = self.environment.clone();
         let facts = ClusterFacts::new(&environment, now_ms());
@@ -386,8 +404,8 @@ impl Sweep {
         self.last_step_ms = now_ms();
     }
 
-    /// Chooses the next replica to visit: one whose deadline has come, or else one that is due, or
-    /// else the next of the pass.
+    /// Chooses the next replica to check: one whose deadline has come, or else one for which a
+    /// check was requested, or else the next one in the pass over all replicas.
     fn next_to_visit(&mut self, now_ms: u64) -> Option<GroupId> {
         if let Some((deadline_ms, group)) = self.deadlines.first()
             && deadline_ms <= now_ms
@@ -402,16 +420,16 @@ impl Sweep {
             return None;
         }
         self.pass.remaining -= 1;
-        // A pass wraps around, so that one change after another does not keep it from the last
-        // replicas.
+        // A new pass continues where the previous one was, and wraps around. If it started over, a
+        // series of node changes could keep it from ever reaching the last replicas.
         let next = self.handles.range(self.pass.next_group..).next();
         let (&group, _) = next.or_else(|| self.handles.first_key_value())?;
         self.pass.next_group = group + 1;
         Some(group)
     }
 
-    /// Finds out what a replica needs, and updates the sweep's sets and schedules accordingly.
-    /// Returns the urgency of its chore if it must be woken.
+    /// Finds out what the replica of `group` needs, and updates the sweep's sets and schedules
+    /// accordingly. If the replica has work for which it must be woken, returns how urgent that is.
     fn visit(&mut self, group: GroupId, facts: &ClusterFacts<'_>) -> Option<Urgency> {
         let found = self.handles.get(&group)?.visit(&self.environment, facts);
         set_membership(
@@ -487,7 +505,8 @@ impl Sweep {
         }
     }
 
-    /// Wakes the replicas with the most urgent chores, as many as the pace allows.
+    /// Wakes the dormant replicas with the most urgent work, as many as the sweep's rate limits
+    /// allow.
     fn wake_replicas(&mut self, facts: &ClusterFacts<'_>) {
         self.busy.retain(|replica| {
             replica.handle.is_busy() && facts.now_ms.abs_diff(replica.woken_ms) < BUSY_MS_MAX
@@ -521,7 +540,8 @@ impl Sweep {
         }
     }
 
-    /// The tally of the current stretch of work, which begins at `now_ms` if there is none.
+    /// The counts of opened and woken replicas for the current stretch of work. Starts new counts
+    /// at `now_ms` if no stretch is under way.
     fn tally(&mut self, now_ms: u64) -> &mut Tally {
         self.tally.get_or_insert(Tally {
             since_ms: now_ms,
@@ -551,7 +571,8 @@ impl Sweep {
         METRICS.queue_replicas.set(self.handles.len() as i64);
     }
 
-    /// Ends the tally if no work is left, and logs it if it covers many replicas.
+    /// If the sweep has no work left, resets its counts of opened and woken replicas, and logs them
+    /// if they are large.
     fn log_if_finished(&mut self, now_ms: u64) {
         if self.has_work() {
             return;
@@ -564,7 +585,8 @@ impl Sweep {
         if tally.opened + tally.woken <= 4 * self.pace.busy_max {
             return;
         }
-        // So is opening new queues, except for the first time.
+        // Opening many new queues without waking any is normal too, and is logged only the first
+        // time.
         if tally.woken == 0 {
             if self.has_logged_opening {
                 return;

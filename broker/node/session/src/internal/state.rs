@@ -1,5 +1,11 @@
 //! The internal client as a protocol without bytes: keeps the session's events until the owner
 //! takes them.
+//!
+//! The *owner* is the code that holds the internal client, such as a shovel. A *ledger* is a
+//! channel's record of its unconfirmed publishes and unsettled deliveries. To *announce* a message
+//! is to give its size before it is published, so that memory can be reserved. A *flush* sends the
+//! waiting batches to the queues. A *miss* is a queue's refusal of a message that a shovel or
+//! federation link (a *bridge*) has forwarded.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,38 +34,44 @@ use crate::session::{
     Request, Session, Tags, decided,
 };
 
-/// After publishing this many bytes, the owner waits for a flush, because the memory limits count
-/// only flushed bytes.
+/// After publishing this many bytes, an internal client waits until its batches were sent to the
+/// queues, because the memory limits count only sent bytes.
 const UNFLUSHED_BYTES_MAX: usize = 256 << 10;
 
-/// A [`Client`](super::Client) without its IO.
+/// The state of an internal [`Client`](super::Client), without its IO: the session, and the results
+/// that the caller has not taken yet.
 pub struct State {
     pub(super) session: Session,
     /// The session's only channel, while it is open.
     channel: Option<ChannelId>,
     /// Why the broker has ended the session.
     failure: Option<Refusal>,
-    /// The owner has ended the session.
+    /// Whether the session was closed, by the client's user or after a failure.
     is_closed: bool,
-    /// The result of the last request, until the owner takes it.
+    /// The result of the last request, until the caller takes it.
     reply: Option<Result<Reply, Refusal>>,
-    /// Confirms that the owner has not taken: at most one for each publish that it still waits for.
+    /// Confirms that the caller has not taken: at most one for each publish that it still waits
+    /// for.
     confirms: VecDeque<Confirm>,
     /// The number of forwarded messages so far, which is the sequence number of the last one.
     forwarded_count: u64,
     consumer: Option<StartedConsumer>,
-    /// Deliveries that the owner has not taken. They are not in the ledger yet.
+    /// Deliveries that the caller has not taken. They have no delivery tag yet, and do not count as
+    /// unsettled.
     deliveries: VecDeque<Delivery>,
-    /// Untaken deliveries that are in the ledger, because their consumer is cancelled. They precede
-    /// `deliveries`.
+    /// Deliveries that the caller has not taken, but that already have a delivery tag, because
+    /// their consumer is cancelled. They precede `deliveries`.
     recorded: VecDeque<Received>,
     is_cancelling: bool,
-    /// The next message to publish waits for the node's memory limits to admit it.
+    /// Whether the size of the next message was given, and the message waits for the node's memory
+    /// limits to admit it.
     is_announced: bool,
+    /// The bytes that were published since the batches were last sent to the queues.
     unflushed_bytes: usize,
-    /// The last message, if it was not sent at once. No other can follow it.
+    /// The last message, if it could not be sent at once. No other message may be published
+    /// meanwhile.
     unsent: Option<Unsent>,
-    /// The number of unroutable publishes that the owner has not taken.
+    /// The number of unroutable publishes that were not yet reported to the caller.
     unrouted_count: u64,
 }
 
@@ -76,7 +88,7 @@ enum Unsent {
     Publish(Box<Outgoing>),
     /// A write into the queue with this name that waits for the user's backend.
     Put(String, OwnedPublish),
-    /// The message was refused after its wait, and the owner has not been told.
+    /// The message was refused after its wait, and the caller has not been told.
     Refused(Refusal),
 }
 
@@ -87,7 +99,8 @@ pub enum Reply {
 }
 
 impl Protocol for State {
-    /// RabbitMQ counts the HTTP API's messages as AMQP 0-9-1's.
+    /// The label is that of AMQP 0-9-1, because RabbitMQ counts the HTTP API's messages under that
+    /// protocol.
     fn name(&self) -> &'static Name {
         &Name {
             label: "amqp091",
@@ -154,14 +167,14 @@ impl Protocol for State {
         false
     }
 
-    /// An announced message polls for room, because no event reports freed memory or the end of an
-    /// alarm.
+    /// While a message waits for room, the session polls, because no event reports freed memory or
+    /// the end of an alarm.
     fn poll_ms(&self) -> Option<u64> {
         self.is_announced.then_some(ADMISSION_POLL_MS)
     }
 
-    /// An announced message counts as one unfinished byte, which keeps its reservation. The owner
-    /// counts its real bytes.
+    /// A message that waits for room counts as one byte of unfinished input, which keeps its memory
+    /// reservation alive. The caller accounts for the message's real bytes.
     fn buffered(&self) -> Buffered {
         Buffered {
             unfinished: usize::from(self.is_announced),
@@ -235,8 +248,8 @@ impl State {
         self.is_announced
     }
 
-    /// Records the size of the next message to publish. A large one has no room before the next
-    /// flush, which decides whether the node admits it.
+    /// Records the size of the next message to publish. A large message has to wait at least until
+    /// the session has run again, which decides whether the node admits it.
     pub(super) fn announce(&mut self, size: usize) {
         self.is_announced = true;
         self.session.expect_body(size as u64);
@@ -245,7 +258,8 @@ impl State {
         }
     }
 
-    /// Whether the last message still waits, so that no other may be published.
+    /// Whether the last published message still waits for a check, or its refusal was not taken
+    /// yet. No other message may be published meanwhile.
     pub fn has_undecided(&self) -> bool {
         self.unsent.is_some()
     }
@@ -313,8 +327,8 @@ impl State {
         Ok(())
     }
 
-    /// Limits the targets of the latest forwarded message to `queues`. A queue that is left out as
-    /// full is reported as a miss.
+    /// Limits the targets of the latest forwarded message to `queues`. A queue that is left out
+    /// because it is full is reported through `take_miss`.
     fn restrict_targets(&mut self, queues: &Queues, targets: &mut Targets) {
         // From the first forwarded message on, the session records refusals instead of nacking.
         let misses = self.session.misses.get_or_insert_default();
@@ -386,9 +400,9 @@ impl State {
         Ok(())
     }
 
-    /// The sequence number of a forwarded message that one of its queues has not taken. Such a
-    /// message is still confirmed once all its queues have answered, so misses must be taken before
-    /// confirms.
+    /// Takes the oldest report that a queue has refused a forwarded message: the message's sequence
+    /// number, and the cause. Such a message is still acked once all its queues have answered, so
+    /// these reports must be taken before confirms.
     pub fn take_miss(&mut self) -> Option<(u64, NackCause)> {
         self.session.misses.as_mut()?.pop_front()
     }
@@ -437,8 +451,8 @@ impl State {
         self.start(Request::Cancel(id))
     }
 
-    /// While the consumer is being cancelled, enters its waiting deliveries into the ledger at
-    /// once: the ledger only takes the deliveries of a consumer that exists.
+    /// While the consumer is being cancelled, gives its waiting deliveries their delivery tags at
+    /// once, because the session only records deliveries of a consumer that still exists.
     fn record_if_cancelling(&mut self) {
         if !self.is_cancelling {
             return;
@@ -453,8 +467,8 @@ impl State {
         self.recorded.pop_front().or_else(|| self.record_next())
     }
 
-    /// Enters the oldest waiting delivery into the ledger, and returns it. Skips those that the
-    /// ledger does not take.
+    /// Records the oldest waiting delivery as delivered, which assigns its delivery tag, and
+    /// returns it. Skips deliveries that are unreadable or whose consumer has ended.
     fn record_next(&mut self) -> Option<Received> {
         while let Some(delivery) = self.deliveries.pop_front() {
             self.session.count_untaken(0, delivery.payload.len());
@@ -465,7 +479,7 @@ impl State {
         None
     }
 
-    /// Enters a message into the channel's ledger, which assigns its delivery tag. `None` if its
+    /// Records a message as delivered on the channel, which assigns its delivery tag. `None` if its
     /// consumer or the channel has ended, or the message is unreadable.
     fn record_in_ledger(&mut self, parcel: Parcel) -> Option<Received> {
         let mut received = match &parcel {
@@ -514,7 +528,8 @@ impl State {
         self.session.end(End::HangUp);
     }
 
-    /// Closes the session with an error for the owner, unless it is closed already.
+    /// Closes the session, and keeps the error to report it to the caller. Does nothing if the
+    /// session is closed already.
     fn fail(&mut self, refusal: Refusal) {
         if !self.is_closed {
             self.failure = Some(refusal);
@@ -522,7 +537,7 @@ impl State {
         }
     }
 
-    /// Forgets the deliveries that the owner has not taken.
+    /// Forgets the deliveries that the caller has not taken.
     fn drop_deliveries(&mut self) {
         let bytes = self
             .deliveries
@@ -558,8 +573,9 @@ fn read_content(outgoing: &Outgoing) -> Result<(Head, Bytes), Refusal> {
     Ok((head, body))
 }
 
-/// Adds to a message's head what a bridge says of it. Its user id is no longer checked, and a
-/// message for one queue is not routed by its headers CC and BCC.
+/// Copies what a shovel or federation link says of a forwarded message into the message's head. Its
+/// user id is no longer checked, and a message for one queue is not routed by its headers CC and
+/// BCC.
 fn mark_forwarded(head: &mut Head, forwarded: &Forwarded) {
     head.attributes.origin = forwarded.origin;
     head.attributes.is_repeat = forwarded.is_repeat;

@@ -1,5 +1,9 @@
-//! The shell of an internal client: a task on its owner's thread that owns the session's mailbox
-//! and timer.
+//! The background task of an internal client, which does the IO for its session: it has the
+//! session's mailbox and timer. It runs on the thread of the *owner*, the code that holds the
+//! client.
+//!
+//! A *turn* is one pass in which the session handles what is waiting for it. An *effect* is an
+//! action with IO that the session asks for, and a *completion* is its result.
 
 use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -22,10 +26,10 @@ use super::unavailable;
 use crate::session::host::{Host, Shared};
 use crate::session::{Completion, Drive as _, Endpoints, Refusal, Session};
 
-/// Maximum number of events in one turn.
+/// Maximum number of events that the task takes from its mailbox at a time.
 const TURN_EVENTS_MAX: usize = 64;
 
-/// What the owner and its task share.
+/// The state that an internal `Client` shares with its background task.
 pub(super) struct Handle {
     parts: RefCell<SessionParts>,
     pub(super) wake_task: Notify,
@@ -34,12 +38,12 @@ pub(super) struct Handle {
 
 /// An internal session with its connection to the node.
 struct SessionParts {
-    /// `None` after a panic, which may have left it half-changed.
+    /// The session; `None` after a panic, which may have left it half-changed.
     state: Option<State>,
     host: Host,
 }
 
-/// What the task keeps from one of its turns to the next.
+/// What an internal client's background task keeps from one iteration of its loop to the next.
 #[derive(Default)]
 struct TaskWork {
     /// The events for the next turn.
@@ -52,7 +56,7 @@ struct TaskWork {
     tick_ms: Option<u64>,
 }
 
-/// What the task does after a turn, unless something arrives first.
+/// What the background task does after it has run the session, unless something arrives first.
 enum NextStep {
     TickIn(Duration),
     Wait,
@@ -61,7 +65,9 @@ enum NextStep {
 }
 
 impl TaskWork {
-    /// Gives the session what has arrived and a tick if one is due, and starts its effects.
+    /// Runs the session once: passes it the events and the effect's result that have arrived, and a
+    /// tick if one is due. Then sends its batches to the queues, starts its effects, and reports
+    /// its statistics.
     fn run_turn(&mut self, state: &mut State, host: &mut Host) -> NextStep {
         for event in self.events.drain(..) {
             host.leaders.observe(&event);
@@ -123,13 +129,14 @@ impl Handle {
         handle
     }
 
-    /// Runs `act` as one turn of the session. A panic in `act` ends only this session.
+    /// Runs `act` on the session's state, with the current time and metadata. A panic in `act` ends
+    /// only this session.
     pub(super) fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> Result<T, Refusal> {
         self.turn(|state, _| act(state))
     }
 
-    /// Runs `act` as one turn, with the session and its host. Fails if the session panics, or has
-    /// panicked before.
+    /// Runs `act` on the session's state and its host, with the current time and metadata. Fails if
+    /// the session panics, or has panicked before.
     fn turn<T>(&self, act: impl FnOnce(&mut State, &mut Host) -> T) -> Result<T, Refusal> {
         let crashed = || unavailable("the session has crashed");
         let parts = &mut *self.parts.borrow_mut();
@@ -155,8 +162,8 @@ impl Handle {
         }
     }
 
-    /// The task: runs a turn whenever an event or a completion arrives, the owner wakes it, or a
-    /// tick is due. Ends when the session is over or has crashed.
+    /// The background task: runs the session whenever an event or an effect's result arrives, the
+    /// `Client` wakes the task, or a tick is due. Ends when the session is over or has crashed.
     async fn run(self: Rc<Self>, mut events_rx: UnboundedReceiver<SessionEvent>) {
         let mut work = TaskWork::default();
         loop {

@@ -1,9 +1,11 @@
-//! What stands between clients and a backend: a time limit, a limit for calls in flight, one call
-//! for all who have the same question, a cache, and metrics.
+//! The *gate* between clients and a login backend: it has a time limit, a limit for calls in
+//! flight, a cache and metrics, and it merges identical calls into one.
 //!
-//! Logins and permissions have a limit and a cache each, so that strangers cannot crowd out open
-//! connections. At the limit, addresses take turns with their logins, and users with their
-//! permissions. Reviews share one turn, and take a quarter of the limit at most.
+//! Logins and permission checks each have a *lane*: a limit and a cache of their own, so that
+//! unauthenticated clients cannot crowd out open connections. At the limit, calls wait in *lines*
+//! that are served in rotation: by address for logins, and by user for permissions. *Reviews*, the
+//! periodic rechecks of sessions' permissions, share one line, and take a quarter of the limit at
+//! most.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
@@ -33,7 +35,8 @@ const ANSWERS_MAX: usize = 50_000;
 /// For how long a failure is remembered, and a refusal if refusals are not cached.
 const DENIAL_TTL: Duration = Duration::from_secs(1);
 
-/// The waiting line of all reviews. The lines before it are chosen by one byte of a client's hash.
+/// The index of the waiting line for all periodic rechecks of permissions. The lines before it are
+/// for clients, and are chosen by one byte of a client's hash.
 const REVIEWS_LINE: usize = 256;
 
 /// The length to which a denial's reason is cut. It may quote what a client or a server has sent.
@@ -72,7 +75,7 @@ struct Metrics {
     seconds: HistogramVec,
 }
 
-/// Which answers are remembered. The default remembers none.
+/// Which of a login backend's answers are cached, and for how long. The default caches none.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Caching {
     pub ttl: Duration,
@@ -95,7 +98,7 @@ pub struct Gate {
     salt: [u8; 16],
     logins: Arc<CheckLane<Principal>>,
     permissions: Arc<CheckLane<()>>,
-    /// Limits the reviews to a quarter of the permits of `permissions`.
+    /// Limits the periodic rechecks of permissions to a quarter of the permits of `permissions`.
     reviews: Semaphore,
 }
 
@@ -112,7 +115,7 @@ type BackendCall<T> = BoxFuture<'static, Result<T, Denial>>;
 struct CheckLane<T> {
     /// The values of the metrics' labels `backend` and `check`.
     labels: [&'static str; 2],
-    /// For how long a yes is remembered.
+    /// For how long an accepted login or an allowed permission is cached.
     ttl: Duration,
     /// One permit for each call that may be in flight.
     permits: Arc<Semaphore>,
@@ -124,7 +127,7 @@ struct CheckLane<T> {
     cache: Mutex<Cache<T>>,
 }
 
-/// A salted hash of a question.
+/// The cache key of a login or permission check: a salted hash of what was asked.
 type Key = [u8; 32];
 
 /// Feeds what a value's [`Hash`] writes into SHA-256.
@@ -147,8 +150,8 @@ struct Cache<T> {
 }
 
 enum Entry<T> {
-    /// A call that has no answer yet. While it waits for its permit, it is dropped with the last of
-    /// its clients.
+    /// A call to the backend that has no answer yet. While it still waits for its permit, it is
+    /// dropped when the last client stops waiting for it.
     Pending(WeakShared<BackendCall<T>>),
     Answered {
         answer: Result<T, Denial>,
@@ -261,8 +264,8 @@ impl<T: Clone + Send + 'static> CheckLane<T> {
         }
     }
 
-    /// Runs a call until `deadline`, and measures it. A panic counts as a failure. `timeout` is the
-    /// whole time limit, for the error's text.
+    /// Runs a call to the backend until `deadline`, and records its duration in the metrics. A
+    /// panic counts as a failure. `timeout` is the whole time limit, for the error's text.
     async fn measure(
         &self,
         call: BackendCall<T>,
@@ -366,15 +369,16 @@ impl Gate {
         *self.permissions.cache.lock() = Cache::default();
     }
 
-    /// Has the backend perform a step of a login, unless the answer is cached.
+    /// Has the backend authenticate or authorize a user, as `step` says, unless the answer is
+    /// cached.
     pub(super) async fn log_in(
         &self,
         credentials: &Credentials,
         step: LoginStep,
         trace: &Trace,
     ) -> Result<Principal, Denial> {
-        // Only the HTTP service is told of a device and a virtual host, so for the other backends a
-        // fleet with one password is one login.
+        // Only the HTTP backend is told the client id and the virtual host. For the other backends,
+        // all clients with the same user and password share one cache entry.
         let device = if self.kind == BackendKind::Http {
             Some((&credentials.vhost, &credentials.client_id))
         } else {
@@ -409,7 +413,8 @@ impl Gate {
             Urgency::Review => (self.reviews.acquire().await.ok(), REVIEWS_LINE),
             Urgency::Client => (None, self.line_of(&inquiry.user)),
         };
-        // A review must not share a call that is refused because its user asks too much.
+        // `urgency` is part of the key, so that a review never shares a client's call, which may be
+        // refused just because that user asks too much.
         let key = self.cache_key((urgency, &inquiry), trace);
 
         let backend = Arc::clone(&self.backend);
@@ -440,7 +445,8 @@ impl Gate {
         hasher.0.finalize().into()
     }
 
-    /// Returns the cached answer, or that of the same call in flight, or else that of `call`.
+    /// Returns the cached answer for `key`, or joins an identical call that is in flight. Otherwise
+    /// makes `call`, and lets later callers join it.
     fn cached_or_call<T: Clone + Send + Sync + 'static>(
         &self,
         lane: &Arc<CheckLane<T>>,

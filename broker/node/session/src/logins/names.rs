@@ -3,7 +3,7 @@
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_normalization::char::is_combining_mark;
 
-/// Whether a directory may take the names for the same. Servers ignore case, some spaces,
+/// Whether an LDAP directory may treat the two names as equal. Servers ignore case, some spaces,
 /// compatibility forms and invisible characters (RFC 4518), and Active Directory also ignores
 /// accents.
 pub fn is_same_in_directory(one: &str, other: &str) -> bool {
@@ -15,8 +15,8 @@ pub fn is_same_in_directory(one: &str, other: &str) -> bool {
     }
 }
 
-/// The characters of a name that a directory compares: decomposed, in one case, and without spaces,
-/// accents and invisible characters.
+/// The characters of a name that an LDAP directory compares: decomposed, in one case, and without
+/// spaces, accents and invisible characters.
 fn folded(name: &str) -> impl Iterator<Item = char> {
     let is_significant =
         |c: &char| c.is_ascii_graphic() || (c.is_alphanumeric() && !is_combining_mark(*c));

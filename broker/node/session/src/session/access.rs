@@ -1,4 +1,9 @@
 //! Checks of the user's permissions.
+//!
+//! A *question* asks for one permission. A *backend* is a source of logins and permissions, such as
+//! an LDAP server. A *local* user is one whose permissions are in the metadata. A *grant* is a
+//! cached yes of a remote backend. A *review* checks again the permissions for all that the session
+//! holds. A *device* is a client with a client id, as in MQTT.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +21,7 @@ use super::opening::printable;
 use super::review::Review;
 use super::{Reason, Refusal, Session, precondition};
 
-/// Maximum number of remembered successful checks.
+/// Maximum number of successful permission checks that a session remembers.
 const GRANTED_MAX: usize = 12;
 
 /// A permission that a protocol has the session check: before the client uses it, or again later.
@@ -37,7 +42,8 @@ pub enum Need<'a> {
 /// The user's permissions in the session's virtual host.
 #[derive(Default)]
 pub(super) struct Permissions {
-    /// A local user's entry in the metadata, by which a change is noticed.
+    /// The user's permissions as last read from the metadata, kept to notice a change. Only for a
+    /// user whose permissions are in the metadata.
     permission: Option<Arc<Permission>>,
     /// Whether `permission` and `topics` were read from the metadata in this turn.
     pub(super) is_current: bool,
@@ -45,7 +51,7 @@ pub(super) struct Permissions {
     topics: Option<Arc<TopicPermissions>>,
     /// What a client with a client id, such as an MQTT client, has said of itself.
     pub(super) device: Option<Box<Device>>,
-    /// `topics` with the device's client id filled in; `None` unless they depend on it.
+    /// `topics` with the client's id filled in; `None` unless they depend on it.
     device_topics: Option<Box<TopicPermissions>>,
     /// Recent successful checks of queues and exchanges, to save matching regular expressions or
     /// scopes again.
@@ -53,7 +59,10 @@ pub(super) struct Permissions {
     /// The position of the token's scope that has allowed the last routing key. It probably allows
     /// the next one too.
     topic_scope: usize,
+    /// The cached answers of the user's remote backend, and the checks that it has yet to answer.
     pub(super) grants: Grants,
+    /// The state of checking again the permissions for what the session holds, such as its
+    /// consumers.
     pub(super) review: Review,
 }
 
@@ -122,8 +131,8 @@ impl Session {
         &mut self,
         question_for: impl Fn(Access) -> Question<&'a str>,
     ) -> Result<(), Refusal> {
-        // Questions with a grant come first: refusals are not remembered, so the backend would be
-        // asked for them again each time.
+        // Permissions that are in the cache are tried first: refusals are not cached, so the
+        // backend would be asked for them again each time.
         let mut questions = [Access::Configure, Access::Write, Access::Read].map(&question_for);
         questions.sort_by_key(|question| !self.permissions.grants.has_grant(*question));
 
@@ -174,8 +183,9 @@ impl Session {
         self.allow(Question::Topic(access, exchange, routing_key))
     }
 
-    /// Refuses unless the user may have the broker publish to this exchange later: with this key,
-    /// or else with any. Nothing is checked then, because those messages are confirmed already.
+    /// Refuses unless the user's topic permissions let the broker publish to this exchange later on
+    /// the user's behalf, as for dead-lettering: with `key`, or with any routing key if that is
+    /// `None`. Nothing is checked at that later time, because those messages are confirmed already.
     pub(super) fn allow_forwarded_key(
         &mut self,
         exchange: &str,
@@ -252,7 +262,8 @@ impl Session {
         self.allow_topic(Access::Read, source, key)
     }
 
-    /// Reads a local user's permissions from the metadata. If they have changed, a review is due.
+    /// Reads the user's permissions from the metadata, if they are stored there. If they have
+    /// changed, marks what the session holds, such as its consumers, to be checked again.
     pub(super) fn read_permissions(&mut self) {
         let Rights::Local = self.principal.rights else {
             return;

@@ -3,6 +3,11 @@
 //!
 //! A session only notes what has happened, and only if its node publishes events. Its shell turns
 //! the notes into events at the end of the turn. Clients within the broker cause no events.
+//!
+//! These events are the messages of RabbitMQ's event exchange, such as `connection.created`. An
+//! *activity* is one such note. A *turn* is one pass in which a session handles what is waiting for
+//! it, such as the bytes of one socket read. The *shell* is the code that runs a session and does
+//! its IO.
 
 use serde_json::{Value as Json, json};
 use warren_directory::clock;
@@ -21,7 +26,8 @@ use super::consume::Consumer;
 use super::describe::{ConnectionInfo, TlsInfo};
 use super::{Drive as _, Protocol, Session};
 
-/// The channel number that stands for the connection itself in a process id.
+/// In the Erlang-style process ids of events, the channel number that stands for the connection
+/// itself.
 const CONNECTION: u16 = 0;
 
 /// Something that has happened in a session, and that the node publishes an event for.
@@ -41,7 +47,7 @@ pub(super) enum Activity {
     ConsumerEnded(Box<ConsumerFacts>),
 }
 
-/// What events say of a consumer.
+/// The properties of a consumer that the events `consumer.created` and `consumer.deleted` report.
 #[derive(Clone, Debug)]
 pub(super) struct ConsumerFacts {
     pub(super) channel: u16,
@@ -50,7 +56,7 @@ pub(super) struct ConsumerFacts {
     pub(super) no_ack: bool,
     pub(super) exclusive: bool,
     pub(super) prefetch: u16,
-    /// `None` once the consumer has started.
+    /// The consumer's arguments; `None` once the consumer has started.
     pub(super) arguments: Option<PackedTable>,
 }
 
@@ -60,7 +66,8 @@ impl Session {
         self.limits.has_events && !self.login.is_internal
     }
 
-    /// Notes an activity for the turn's end. `activity` is only called if events are published.
+    /// Records something that has happened, so that the node publishes an event for it at the end
+    /// of the turn. `activity` is only called if events are published.
     pub(super) fn note(&mut self, activity: impl FnOnce() -> Activity) {
         if self.notes_activity() {
             self.activity.push(activity());
@@ -94,7 +101,8 @@ impl Session {
     }
 }
 
-/// Publishes the node's events for all that the session has noted.
+/// Publishes a node event, such as `channel.created`, for each activity that the session has
+/// recorded since the last call.
 pub(super) fn report(protocol: &mut dyn Protocol, events: &Events) {
     for activity in std::mem::take(&mut protocol.session_mut().activity) {
         let session = protocol.session();
@@ -146,7 +154,8 @@ pub(super) fn report(protocol: &mut dyn Protocol, events: &Events) {
 }
 
 impl ConnectionInfo {
-    /// What the metadata keep of the connection, for the case that its node dies.
+    /// The summary of the connection that is stored in the metadata, so that its end can be
+    /// reported even if its node dies.
     pub fn to_tracked(&self) -> TrackedConnection {
         let mut properties = Vec::new();
         for key in ["connection_name", "client_id"] {

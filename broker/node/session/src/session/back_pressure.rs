@@ -4,6 +4,10 @@
 //! the node. A large message also cannot be paused halfway without holding its memory. So while the
 //! node has too many bytes in flight, connections with more than their share are not read, and
 //! large messages wait at their start until there is room.
+//!
+//! A publish is *unapplied*, or *in flight*, from when it is sent to a queue until the queue has
+//! applied it. A *turn* is one pass in which a session handles what is waiting for it, such as the
+//! bytes of one socket read.
 
 use warren_directory::budget::{HeldMemory, NodeMemory};
 
@@ -23,7 +27,7 @@ pub(super) struct BackPressure {
     is_paused: bool,
 }
 
-/// The large message that the client is sending.
+/// The admission state of the large message that the client is sending, if there is one.
 #[derive(Clone, Copy, Debug)]
 enum LargeMessage {
     None,
@@ -51,9 +55,9 @@ enum LargeMessage {
 }
 
 impl LargeMessage {
-    /// The state after a turn that ends with `unfinished_bytes` in partly received messages.
-    /// `room_bytes` is what the connection may add to its publishes in flight; `None` means any
-    /// amount.
+    /// Returns the next state, at the end of a turn. `unfinished_bytes` is the size so far of the
+    /// client's partly received messages. `room_bytes` is what the connection may add to its
+    /// publishes in flight; `None` means any amount.
     fn advance(self, unfinished_bytes: usize, room_bytes: Option<usize>, now_ms: u64) -> Self {
         if unfinished_bytes == 0 {
             return Self::None;
@@ -106,7 +110,8 @@ impl BackPressure {
         }
     }
 
-    /// Makes a large message that the client has announced wait for room before its body is read.
+    /// Makes a large message, of which only the size is known so far, wait for room before its body
+    /// is read.
     pub(super) fn on_large_message(&mut self, size: usize, now_ms: u64) {
         self.large_message = LargeMessage::Waiting {
             size,

@@ -1,5 +1,9 @@
-//! What a protocol with machines of its own asks of a session: its virtual host's store, its node's
-//! inbox, and calls to those and to streams.
+//! Support for protocols that keep state in the cluster, such as MQTT and the stream protocol.
+//!
+//! A *machine* is a state machine that runs like a queue, and has a queue's group id. A virtual
+//! host's *store* is the machine with its MQTT sessions. A node's *inbox* is the transient queue
+//! through which its clean MQTT sessions get their messages. A *call* is a protocol's command to
+//! one of those, or to a stream.
 
 use std::sync::Arc;
 
@@ -16,16 +20,18 @@ use warren_proto::record::Command;
 use super::publish::Message;
 use super::{Certificate, Operation, Refusal, Session, Step};
 
-/// What a protocol asks of a machine.
+/// A command that a protocol sends to a queue or to a state machine of its own, such as the MQTT
+/// store.
 pub enum Call<'a> {
-    /// A request to the protocol's own machine: a function that encodes it for the session's user,
-    /// and the message that goes with it.
+    /// A request to the protocol's own state machine, such as the MQTT store. The fields are a
+    /// function that encodes the request for the session's user, and the message that goes with the
+    /// request.
     Own(
         &'a mut dyn FnMut(&Principal) -> Vec<u8>,
         Option<&'a Message<'a>>,
     ),
-    /// A bundle for a stream: see [`Command::Append`]. It counts as that many publishes, and needs
-    /// [`Expect::Confirm`].
+    /// Appends a bundle, the messages that a stream publisher has sent together, to a stream: see
+    /// [`Command::Append`]. Each message of it counts as one publish. Needs [`Expect::Confirm`].
     Append(&'a Message<'a>, Append),
     /// Asks whether a queue has room for a message of this size: see [`Command::Room`].
     Room(u32),
@@ -38,7 +44,8 @@ pub enum Expect {
     Confirm,
     /// [`Event::Replied`](super::Event) follows with this number.
     Reply(u8),
-    /// Nothing follows. Such a call is still possible at [`Event::Ended`](super::Event).
+    /// The protocol gets no result. Such a call can still be made while the protocol handles
+    /// [`Event::Ended`](super::Event).
     Nothing,
 }
 
@@ -55,8 +62,9 @@ impl Session {
         self.queues.speculates = false;
     }
 
-    /// This node's inbox in the virtual host, once [`Request::DeclareInbox`](super::Request) has
-    /// made it. An inbox of an earlier process of this node does not count.
+    /// This node's inbox in the virtual host: the transient queue through which the node's clean
+    /// MQTT sessions get their messages. `None` until [`Request::DeclareInbox`](super::Request) has
+    /// created it. An inbox from before the node's last restart does not count.
     pub fn inbox(&mut self, machine: &str) -> Option<Arc<Queue>> {
         let catalog = self.catalog();
         let inbox = catalog.queue(&self.vhost, &self.inbox_name(machine))?;
@@ -70,7 +78,8 @@ impl Session {
         format!("{machine}.{:016x}", self.id.node)
     }
 
-    /// The process that the session runs in. The session's transient queues live there.
+    /// The node that the session runs on, with the incarnation of its process. The session's
+    /// transient queues live in that process.
     pub(super) fn home(&self) -> NodeIncarnation {
         NodeIncarnation {
             node: self.id.node,
@@ -78,7 +87,8 @@ impl Session {
         }
     }
 
-    /// Declares this node's inbox with the machine of this name.
+    /// Declares this node's inbox: a transient queue that runs the protocol's state machine named
+    /// `machine`.
     pub(super) fn declare_inbox(&mut self, channel: ChannelId, machine: &str) -> Step {
         let declare = DeclareQueue {
             vhost: self.vhost.clone(),
@@ -92,7 +102,8 @@ impl Session {
         self.propose(channel, Change::DeclareQueue(declare), Operation::Change)
     }
 
-    /// Declares the virtual host's store with this name: a hidden queue with a protocol's machine.
+    /// Declares the virtual host's store with this name: a queue that clients cannot see, and in
+    /// which a protocol such as MQTT keeps its state.
     pub(super) fn declare_store(&mut self, channel: ChannelId, name: &str) -> Step {
         let catalog = self.catalog();
         let change = Change::DeclareStore {
@@ -103,8 +114,9 @@ impl Session {
         self.propose(channel, change, Operation::Change)
     }
 
-    /// Checks the permissions for a message. Returns the group ids of those of its queues that
-    /// refuse messages when they are full, ascending; `None` if it has no route.
+    /// Checks the permissions for publishing a message, and routes it without sending it. Returns
+    /// the group ids of those target queues that refuse messages when they are full, ascending;
+    /// `None` if the message has no route.
     pub fn limited_queues(
         &mut self,
         message: &Message<'_>,
@@ -123,22 +135,23 @@ impl Session {
         Ok(Some(limited))
     }
 
-    /// Whether the queues have applied what the session has sent to them, except those whose group
-    /// id `is_excepted`.
+    /// Whether all queues have applied the commands that the session has sent to them. Queues for
+    /// whose group id `is_excepted` returns true are ignored.
     pub fn is_applied_except(&self, is_excepted: impl Fn(GroupId) -> bool) -> bool {
         self.queues
             .groups()
             .all(|group| is_excepted(group) || self.queues.has_applied_all(group))
     }
 
-    /// Sends a call to the queue with this group id. The protocol has [checked](Session::check) the
-    /// permissions for that.
+    /// Sends a protocol's command to the queue or state machine with this group id. `expect` says
+    /// how the protocol learns the result. The protocol must have [checked](Session::check) the
+    /// permissions before.
     ///
     /// # Panics
     ///
     /// With [`Expect::Confirm`] on a channel that is not in confirm mode.
     pub fn call(&mut self, channel: ChannelId, group: GroupId, call: Call<'_>, expect: Expect) {
-        // The command borrows these two.
+        // Declared here, because `command` borrows `request` and `payload`.
         let request;
         let mut payload = BytesMut::new();
         let command = match call {
@@ -200,8 +213,9 @@ impl Session {
         message.to_publish(&annotations).encode(payload);
     }
 
-    /// Publishes a message through the store with this group id, which routes it as `request` says.
-    /// The protocol has checked the permissions with [`Session::limited_queues`].
+    /// Publishes a message by way of the protocol's store (such as the MQTT store) with this group
+    /// id, which routes it as the encoded `request` says. The protocol must have checked the
+    /// permissions with [`Session::limited_queues`].
     pub fn forward(
         &mut self,
         channel: ChannelId,
@@ -243,8 +257,9 @@ impl Session {
             .push_confirmable(&command, payload.len(), confirm, self.now_ms);
     }
 
-    /// Counts messages from the inbox or the store for the statistics. `counts` has the numbers of
-    /// those delivered without an acknowledgement, those that need one, and those acknowledged.
+    /// Adds to the statistics of messages that the client has got from the MQTT inbox or store with
+    /// this group id. `counts` has the numbers of messages delivered without an acknowledgement, of
+    /// those delivered that need one, and of those acknowledged.
     pub fn count_deliveries(&mut self, channel: ChannelId, group: GroupId, counts: [u64; 3]) {
         let Some(ledger) = self.ledgers.get_mut(channel) else {
             return;

@@ -22,8 +22,9 @@ const COUNTERS: usize = 64;
 const POLLS: usize = 3;
 
 thread_local! {
-    /// The busy connections of a thread take their turns one at a time, in order, and all other
-    /// tasks run in between. So a quiet client waits for one long turn, however many connections
+    /// Before a busy connection reads again, it takes this thread's only permit, and yields to the
+    /// thread's other tasks. So busy connections run one at a time, in order, and all other tasks
+    /// run in between. A client with little traffic then waits for only one of them, however many
     /// are busy.
     pub static BUSY_TURN: Arc<Semaphore> = Arc::new(Semaphore::new(1));
 }
@@ -49,8 +50,8 @@ impl PublishCounts {
         counter
     }
 
-    /// Counts a batch of publishes for the queue. To be called after it was sent: a get that reads
-    /// the old count will then reach the queue after the batch.
+    /// Counts a batch of publishes for the queue. To be called after the batch was sent: a get that
+    /// reads the new count will then reach the queue after the batch.
     pub(crate) fn increment(&self, group: GroupId) {
         self.counter(group).fetch_add(1, Ordering::Release);
     }

@@ -37,7 +37,8 @@ impl Certificate {
     pub fn parse(der: &[u8]) -> Option<Self> {
         let certificate = x509_cert::Certificate::from_der(der).ok()?.tbs_certificate;
 
-        // Skipping an unreadable common name could leave that of another user, so then none counts.
+        // If one common name is unreadable, none counts: skipping just that one could leave the
+        // name of another user.
         let attributes = certificate.subject.0.iter().flat_map(|set| set.0.iter());
         let common_names: Option<Vec<String>> = attributes
             .filter(|attribute| attribute.oid == COMMON_NAME)

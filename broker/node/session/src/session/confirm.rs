@@ -185,7 +185,7 @@ impl Confirms {
             out.push(Confirm::Ack { tag, multiple });
         }
 
-        // Each publish behind that one needs an ack of its own.
+        // Each acked publish after the oldest one that still waits needs an ack of its own.
         let mut acked = std::mem::take(&mut self.acked);
         acked.retain(|&tag| tag >= self.lowest);
         acked.sort_unstable();

@@ -1,4 +1,5 @@
-//! Takes a client through its start, if its protocol uses one channel and cannot be relayed.
+//! Runs all steps from the login to the open channel, for protocols that use one channel and whose
+//! clients cannot be relayed to another broker during a migration.
 //!
 //! ```text
 //!   log in ── tune ── the vhost is not moving in ── open it ── open the channel ── Event::Connected
@@ -23,7 +24,8 @@ pub struct ConnectRequest {
     pub vhost: String,
     /// The number under which listings show the session's only channel. That channel has confirms.
     pub channel_number: u16,
-    /// What the refusal during a migration calls the protocol's clients, such as `STOMP clients`.
+    /// The words for the protocol's clients, such as `STOMP clients`, in the error text with which
+    /// they are refused during a migration.
     pub client_kind: &'static str,
 }
 
@@ -31,7 +33,8 @@ pub struct ConnectRequest {
 pub struct ClientLogin {
     /// The credentials to check.
     pub identity: Identity,
-    /// Set for a client with an id of its own, which logins and topic permissions may use.
+    /// Set if the client has a client id, as in MQTT. Logins and topic permissions may depend on
+    /// that id.
     pub device: Option<Device>,
     /// The interval in which the broker expects to hear from the client; 0: never.
     pub heartbeat_ms: u64,
@@ -80,8 +83,8 @@ impl Session {
         self.log_in(Ok(login.identity));
     }
 
-    /// Takes the next step of a pending [`Session::connect`], if `event` is the result of the last
-    /// one. Returns the event for the protocol, if there is one.
+    /// Takes the next step of a pending [`Session::connect`], if `event` is the result of the
+    /// previous step. Returns the event to pass to the protocol, if there is one.
     #[cold]
     pub(super) fn continue_connect(&mut self, event: Event) -> Option<Event> {
         let Some(pending) = self.pending_connect.take() else {
@@ -113,7 +116,8 @@ impl Session {
         }
     }
 
-    /// Opens the virtual host, or refuses the client if that still belongs to another broker.
+    /// Opens the virtual host, or refuses the client if the virtual host is still being migrated
+    /// from another broker.
     fn open_unless_migrating(&mut self, pending: Box<PendingConnect>) {
         let vhost = &pending.vhost;
         if self.catalog().stage(vhost).is_open() {

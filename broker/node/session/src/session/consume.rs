@@ -1,5 +1,11 @@
 //! Starts and ends consumers, and gets single messages. Requests are checked here before the queue
 //! is asked.
+//!
+//! A *group id* identifies a queue in the cluster. To *settle* a delivery is to ack, nack or reject
+//! it. *Link credit* is AMQP 1.0's flow control, by which a client says how many deliveries it
+//! wants. An *allowance* is a limit that the session sets on a consumer's unsettled messages, such
+//! as its share of a channel-wide prefetch limit. A *mover* is a consumer that moves messages for
+//! an operator.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,8 +31,8 @@ use super::topology::check_arguments;
 use super::undecided::{Retry, decided};
 use super::{DONE, Event, Operation, Reason, Refusal, Session, Step, precondition};
 
-/// A consumer without a prefetch limit reports its progress to its queue once per this many
-/// deliveries.
+/// For a consumer without a prefetch limit, the session tells the queue how many deliveries it has
+/// written to the socket once per this many deliveries.
 const REPORT_STEP: u64 = 500;
 
 /// A client's request for a new consumer.
@@ -38,8 +44,8 @@ pub struct Consume {
     pub exclusive: bool,
     /// Maximum number of unacknowledged messages; 0: no limit.
     pub prefetch: u16,
-    /// The consumer gets only what [`Session::grant`] allows, so nothing at first. Its `prefetch`
-    /// must be 0.
+    /// Whether the consumer has link credit, as in AMQP 1.0. It then gets only what
+    /// [`Session::grant`] allows, so nothing at first, and its `prefetch` must be 0.
     pub has_link_credit: bool,
     /// The consumer moves messages for an operator, and is not counted or listed: see
     /// [`queue::Attach::is_mover`].
@@ -47,7 +53,8 @@ pub struct Consume {
     pub arguments: Table,
     /// The encoded filter expressions of an AMQP 1.0 link: see [`queue::Attach::expressions`].
     pub expressions: Bytes,
-    /// Set for the consumer of a bridge.
+    /// Set for the consumer of a shovel or federation link: identifies the holder of the lease to
+    /// run it.
     pub holder: Option<queue::LeaseHolder>,
     /// Set for a consumer of a stream that gets [chunks](Session::deliver_chunk). Its `arguments`
     /// are then only shown in listings.
@@ -74,7 +81,8 @@ pub(super) struct Consumer {
     pub(super) kind: Kind,
     /// A message counts as acknowledged as soon as it is written to the client's socket.
     pub(super) no_ack: bool,
-    /// Whether it has link credit. Then its client can settle nothing once it has ended.
+    /// Whether the consumer has link credit, as in AMQP 1.0. Its client can then settle nothing
+    /// once the consumer has ended.
     pub(super) is_link: bool,
     /// Maximum number of unacknowledged messages; 0: no limit.
     prefetch: u16,
@@ -92,7 +100,7 @@ pub(super) struct Consumer {
     pub(super) timed_out: usize,
     /// The consumer's estimated memory, in bytes.
     bytes: usize,
-    /// Set if the node publishes events.
+    /// What the node's events say of the consumer; `None` if no events are published for it.
     pub(super) facts: Option<Box<ConsumerFacts>>,
 }
 
@@ -228,7 +236,8 @@ impl Session {
         })
     }
 
-    /// The session's record of the consumer that `attach` starts.
+    /// Builds the session's record of the consumer that the command `attach` starts, with an
+    /// estimate of its memory.
     fn new_consumer(
         &self,
         channel: ChannelId,
@@ -348,8 +357,8 @@ impl Session {
             requeue: unsettled == Unsettled::Requeue || consumer.is_link,
         });
         if let Some(queue) = self.queues.existing_client(consumer.group) {
-            // The reply goes to no channel, because the consumer's may wait for another request by
-            // then.
+            // The reply goes to no channel, because by then the consumer's channel may wait for
+            // another request.
             let no_channel = ChannelId::default();
             queue.ask(no_channel, RequestKind::Cancel(id), &cancel, self.now_ms);
         }
@@ -370,8 +379,8 @@ impl Session {
     /// from 1. If that lowers the credit, deliveries that are on their way still arrive.
     ///
     /// With `drain` or `echo`, [`Event::Granted`] follows those deliveries, unless the consumer
-    /// ends or gets another grant first. A drain is answered once the credit is used or nothing is
-    /// ready, and leaves no credit.
+    /// ends or gets new credit again first. A drain is answered once the credit is used up or the
+    /// queue has no ready message, and leaves no credit.
     pub fn grant(&mut self, id: u32, upto: u64, drain: bool, echo: bool) {
         if let Some(consumer) = self.consumers.get(&id)
             && let Some(queue) = self.queues.existing_client(consumer.group)
@@ -469,7 +478,8 @@ impl Session {
         if queue.kind != Kind::Quorum && consume.arguments.contains(KEY) {
             return refuse_argument(KEY, queue);
         }
-        // A mover holds messages for as long as the operator's pace requires.
+        // A consumer that moves messages for an operator holds them for as long as the operator's
+        // pace requires.
         if queue.kind != Kind::Quorum || consume.no_ack || consume.is_mover {
             return Ok(0);
         }

@@ -5,6 +5,9 @@
 //! read and its further requests wait. `Session::flush` sends the copies.
 //!
 //! Copies of an exchange's history and copies for the firehose take the same path.
+//!
+//! A message is *deferred* while some of its copies wait. A *flush* sends a session's waiting
+//! batches to the queues' leaders.
 
 use std::collections::VecDeque;
 
@@ -35,7 +38,8 @@ struct DeferredPublish {
     confirm: Option<(ChannelId, u64)>,
     /// How many of the target queues the message has been sent to so far.
     sent_count: usize,
-    /// The message's number as a broadcast, if its queues share it.
+    /// The number by which a node recognizes the message's copies, if the message is large enough
+    /// for its queues to share it.
     broadcast: Option<u64>,
 }
 
@@ -70,13 +74,15 @@ impl OwnedPublish {
 }
 
 impl Session {
-    /// Sends a message that the session has copied itself, and that needs no confirm.
+    /// Sends a copy that the session has made itself, for the firehose or from an exchange's
+    /// history, to its queues. It needs no confirm.
     pub(super) fn send_copies(&mut self, publish: Publish<'_>, targets: &Targets) {
         self.send_to_queues(publish, targets, None, true);
     }
 
-    /// Sends a message to its queues: at once, or in later flushes if `is_copied` and the copies do
-    /// not fit into the session's limit on unapplied bytes.
+    /// Sends a message to its queues. The message is deferred to later flushes if `is_copied` and
+    /// its copies do not fit into the session's limit on unapplied bytes, or if earlier messages
+    /// are still deferred.
     #[inline]
     pub(super) fn send_to_queues(
         &mut self,

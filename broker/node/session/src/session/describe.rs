@@ -1,4 +1,8 @@
 //! The state of a connection and its channels, for listings and statistics.
+//!
+//! A *listing* is a table for operators, as from `list_connections` or the HTTP API. A *device* is
+//! a client with a client id and without channels, as in MQTT. The *protocol* is the code that
+//! translates between the client's wire protocol and the session.
 
 use std::net::SocketAddr;
 
@@ -22,17 +26,17 @@ pub struct Details {
     pub container_id: String,
     pub channels: Vec<ChannelInfo>,
     pub device: Option<Box<DeviceInfo>>,
-    /// What only the protocol's own listings show, or null.
+    /// Further data that only the listings for this protocol show, or null.
     pub own: serde_json::Value,
 }
 
-/// What a connection without channels of its own tells operators instead.
+/// What listings show for a connection whose protocol has no channels, such as MQTT.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct DeviceInfo {
     pub keep_alive_s: u16,
-    /// Further columns of its row in listings.
+    /// Further columns of the connection's row in listings.
     pub columns: serde_json::Map<String, serde_json::Value>,
-    /// Each filter, with its quality of service.
+    /// The topic filter of each subscription, with its quality of service.
     pub subscriptions: Vec<(String, u8)>,
 }
 
@@ -61,7 +65,8 @@ pub struct ConnectionInfo {
     pub flow_reason: String,
     /// Number of open channels.
     pub channel_count: u64,
-    /// Its channels, ordered by number. Between nodes, they are left out unless they are asked for.
+    /// The connection's channels, ordered by number. Between nodes, they are left out unless they
+    /// are asked for.
     pub channels: Vec<ChannelInfo>,
     /// The protocol's name in metrics: [`Name::label`].
     pub protocol_label: String,
@@ -71,9 +76,10 @@ pub struct ConnectionInfo {
     pub protocol_version: String,
     /// Empty unless the client speaks AMQP 1.0.
     pub container_id: String,
-    /// `None` if its protocol has channels.
+    /// The details of a client without channels, such as an MQTT client; `None` if the protocol has
+    /// channels.
     pub device: Option<Box<DeviceInfo>>,
-    /// What only its protocol's own listings show, or null.
+    /// Further data that only the listings for this connection's protocol show, or null.
     #[serde(default, skip_serializing_if = "serde_json::Value::is_null")]
     pub own: serde_json::Value,
     /// The SASL mechanism that was used.
@@ -266,8 +272,8 @@ impl Session {
                 .has_changed(self.io.traffic, self.io.output.len() as u64)
     }
 
-    /// Takes the counters since the last report. `of_protocol` has the protocol's gauges for each
-    /// channel, in the order of the ledgers.
+    /// Takes the counters since the last report, for the node's statistics. `of_protocol` has the
+    /// protocol's gauges for each channel, in the iteration order of `ledgers.by_number`.
     pub(super) fn take_report(&mut self, of_protocol: Vec<ClientGauges>) -> SessionReport {
         for (ledger, gauges) in self.ledgers.by_number.values_mut().zip(of_protocol) {
             let gauges = ledger.gauges(gauges);

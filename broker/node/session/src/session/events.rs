@@ -1,4 +1,11 @@
 //! Turns what happens in the cluster into the flat list of [`Event`]s that a protocol gets.
+//!
+//! The *protocol* is the code that translates between the client's wire protocol and the session. A
+//! *turn* is one pass in which a session handles what is waiting for it, such as the bytes of one
+//! socket read. A *queue client* is the session's state for one queue: it batches commands, and
+//! tracks their answers. Its *notices* report confirms, replies and timeouts. A protocol's
+//! *machine* is a state machine that it keeps in the cluster, such as the MQTT store. A *group id*
+//! identifies a queue in the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +36,8 @@ use crate::logins::LoginError;
 /// What a session tells its protocol. An event for a channel that has closed meanwhile is ignored.
 #[derive(Debug)]
 pub enum Event {
-    /// [`Session::log_in`] has succeeded. A protocol whose clients can be relayed offers at most
-    /// these limits.
+    /// [`Session::log_in`] has succeeded. A protocol whose clients can be relayed to another broker
+    /// during a migration offers at most these limits.
     LoggedIn { channel_max: u16, frame_max: u32 },
     /// [`Session::log_in`] has failed, and the session is [refused](super::End::Refuse).
     LoginRefused(Refusal),
@@ -43,41 +50,45 @@ pub enum Event {
     /// Otherwise it [checks](Session::check) its links again, including the consumers with link
     /// credit.
     Renewed(Result<(), RenewalError>),
-    /// The protocol [reviews](Session::review) what it holds other than consumers, and ends what is
+    /// The user's permissions may have changed. The protocol [checks again](Session::review) what
+    /// it keeps for the client apart from consumers, such as subscriptions, and ends what is
     /// refused.
     Review,
-    /// The protocol repeats at once each publish and check that was refused as
-    /// [`Reason::Undecided`].
+    /// The wait for the user's backend or the node's lease is over. The protocol at once repeats
+    /// each publish and check that was refused as [`Reason::Undecided`].
     Decided,
     /// The result of the channel's [request](Session::request).
     Answered(ChannelId, Result<Answer, Refusal>),
-    /// The turn ends, and the channel has confirms to [take](Session::take_confirms).
+    /// The channel has publisher confirms for the protocol to [take](Session::take_confirms). This
+    /// is reported at the end of a turn.
     ConfirmsDue(ChannelId),
     /// A mandatory message of the transaction that is being committed has no queue.
     Returned(ChannelId, Box<Message<'static>>),
     /// A message for the client.
     Deliver(ChannelId, Parcel),
     /// The consumer with this id and tag has ended. Without a refusal, its queue was deleted. With
-    /// one, its user has lost the permission, or it has not settled a message in time. The client
-    /// can still settle what it has.
+    /// a refusal, its user has lost the permission, or the consumer has not settled a message in
+    /// time. The client can still settle the deliveries that it has.
     ConsumerEnded(ChannelId, u32, String, Option<Refusal>),
     /// A consumer with link credit has held the deliveries with these tags for too long, and their
-    /// messages are requeued. It is paused until the client has settled them.
+    /// messages are requeued. The consumer is paused until the client has settled those deliveries.
     TimedOut(ChannelId, Vec<u64>),
-    /// The answer to this consumer's [grant](Session::grant), with about how many messages are
-    /// ready.
+    /// The queue's answer to the [new link credit](Session::grant) of the consumer with this id.
+    /// The last field is the approximate number of messages that are ready in the queue.
     Granted(ChannelId, u32, u64),
     /// Whether this consumer with link credit is a quorum queue's single active consumer. A state
     /// may be repeated.
     Active(ChannelId, u32, bool),
     /// The answer to the [call](Session::call) with this number.
     Replied(ChannelId, u8, Box<Result<Reply, Refusal>>),
-    /// A protocol's machine sends messages, which precede the answers that have come with them.
+    /// Messages that a protocol's own state machine, such as the MQTT store, has sent. This event
+    /// precedes the replies that have arrived together with the messages.
     Copies(Vec<Delivery>),
-    /// The inbox has the messages at these positions for the client. The protocol must not keep the
-    /// round.
+    /// A batch of messages from the node's MQTT inbox, with the positions of those that are for
+    /// this client. The protocol must not keep the batch.
     Round(Arc<Round>, Vec<u32>),
-    /// A protocol's machine sends this notice unasked. Only the protocol can decode it.
+    /// A notice that a protocol's own state machine, such as the MQTT store, has sent unasked. Only
+    /// the protocol can decode it.
     MachineNotice(Bytes),
     /// The alarm that has [blocked](Session::block) the client is over.
     Unblocked,
@@ -117,20 +128,20 @@ impl Event {
 /// The result of the [`Effect`](super::Effect) with the same name.
 #[derive(Debug)]
 pub enum Completion {
-    /// `None`: the metadata group did not answer in time.
+    /// The outcome of a metadata change; `None` if the metadata group did not answer in time.
     Submit(ChannelId, Option<Outcome>),
     EndExclusive,
     CountConnections(Option<ChannelId>, LimitUsage),
     LogIn(Result<Arc<Principal>, LoginError>),
     Renew(Result<Arc<Principal>, LoginError>),
-    /// The question, the backend's answer, and the milliseconds after which a grant has to be asked
-    /// for again.
+    /// The permission that was asked for, the backend's answer, and the milliseconds for which a
+    /// yes may be cached.
     Ask(Box<Asking>, Result<(), Denial>, u64),
     CatchUp(ChannelId),
 }
 
-/// A queue's events whose deliveries are being passed on. They are accepted one at a time, because
-/// each fills the output.
+/// A batch of events from a queue, whose deliveries are being passed to the protocol. They are
+/// passed one at a time, because each adds to the output, which may become full.
 pub(super) struct ArrivedEvents {
     events: Events,
     deliveries: std::vec::IntoIter<Delivery>,
@@ -211,8 +222,8 @@ impl Session {
         }
     }
 
-    /// Handles what a queue's leader has sent: confirms and replies at once, and the deliveries as
-    /// the protocol takes its events.
+    /// Handles a batch of events from a queue's leader. Confirms and replies are handled at once.
+    /// Deliveries are kept in `arrived`, and handled one by one as the protocol takes its events.
     fn on_queue_events(&mut self, mut events: Events) {
         assert!(
             self.arrived.is_none(),
@@ -251,7 +262,8 @@ impl Session {
         });
     }
 
-    /// Keeps further messages from a queue that has ended, but may still be in the metadata.
+    /// Stops routing messages to a queue that was deleted, but may still be in this node's
+    /// metadata.
     fn stop_routing_to(&mut self, group: GroupId) {
         let catalog = self.catalog();
         self.ended_queues
@@ -323,8 +335,9 @@ impl Session {
         self.handle_notices();
     }
 
-    /// Passes a message that answers a get to the channel's operation. `ready` is the number of
-    /// messages left in the queue. Returns the event if the client has asked for the message.
+    /// Passes a message that answers a get to the request that waits on the channel. `ready` is the
+    /// number of messages left in the queue. Returns the event that delivers the message if the
+    /// client has asked for it. A message that nobody waits for is requeued.
     fn on_get_answer(
         &mut self,
         channel: ChannelId,
@@ -372,7 +385,8 @@ impl Session {
             .settle(Settlement::Release, group, seq, consumer, self.now_ms);
     }
 
-    /// Fails all that waits for a deleted queue, and ends its consumers.
+    /// Fails the publishes and requests that wait for a deleted queue, and ends the session's
+    /// consumers on it.
     fn on_queue_gone(&mut self, group: GroupId) {
         self.with_notices(|session, notices| session.queues.remove(group, notices));
         self.events.push_back(Event::QueueGone(group));
@@ -384,12 +398,13 @@ impl Session {
         }
     }
 
-    /// Handles the waiting notices of the queue clients.
+    /// Handles the confirms, replies and timeouts that the per-queue clients have reported so far.
     fn handle_notices(&mut self) {
         self.with_notices(|_, _| {});
     }
 
-    /// Lets `act` add notices of queue clients, and then handles all that are waiting.
+    /// Runs `act`, which may add notices (confirms, replies, timeouts) of the per-queue clients to
+    /// the list that it gets. Then handles all notices in that list.
     pub(super) fn with_notices<T>(
         &mut self,
         act: impl FnOnce(&mut Self, &mut Vec<QueueNotice>) -> T,
@@ -405,8 +420,9 @@ impl Session {
         result
     }
 
-    /// Handles one notice of a queue client, and returns the event for the protocol if there is
-    /// one. Notices for consumers and channels that have ended are ignored.
+    /// Handles one notice about a queue, such as a confirm, a reply or a timeout. Returns the event
+    /// for the protocol if there is one. Notices for consumers and channels that have ended are
+    /// ignored.
     fn on_notice(&mut self, notice: QueueNotice) -> Option<Event> {
         match notice {
             QueueNotice::Confirmed(channel, range) => {
@@ -479,8 +495,8 @@ impl Session {
     /// Ends a consumer that its queue has cancelled because it held a message for too long.
     fn on_consumer_timed_out(&mut self, id: u32) -> Option<Event> {
         let consumer = if self.consumers.get(&id)?.is_link {
-            // The queue has only requeued the messages that have timed out, and an ended link can
-            // settle no others.
+            // The queue has only requeued the messages that have timed out. An ended link cannot
+            // settle its other messages, so they are requeued too.
             self.stop_consumer(id, Unsettled::Requeue)?
         } else {
             self.remove_consumer(id)?

@@ -1,7 +1,9 @@
-//! What a session knows of the permissions that only its user's backend can give, and which
-//! questions it asks.
+//! Caches the permissions that only the user's remote backend, such as an LDAP server, can give,
+//! and decides when to ask that backend.
 //!
-//! A *grant* is a yes of the backend that the session remembers.
+//! A *question* asks the backend for one permission. A *grant* is a yes of the backend that the
+//! session remembers. A *step* is one action of the client that needs permissions, such as a
+//! publish or a declaration.
 //!
 //! - A question without a grant is *awaited*, and its answer is kept until the step that needs it
 //!   is done. So a step ends even if it has more questions than there is room for grants.
@@ -18,21 +20,24 @@ use warren_machines::metadata::Access;
 
 use super::Effect;
 
-/// The memory for a session's grants. It has room for about 1,000 routing keys.
+/// Maximum bytes of a session's cached permissions. That is room for about 1,000 routing keys.
 const GRANT_BYTES_MAX: usize = 128 << 10;
-/// The memory for the answers of one step. It has room for the routing keys that fit into a frame
-/// of the default size. Further questions of a step are refused.
+/// Maximum bytes of the backend's answers that are kept for one action of the client, such as a
+/// publish. That is room for the routing keys that fit into a frame of the default size. Further
+/// permission checks of that action are refused.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
-/// The memory of an entry in addition to its key.
+/// The estimated bytes of a cached permission or answer, in addition to its key.
 const ENTRY_BYTES: usize = 80;
-/// How many awaited questions may be in flight, and how many refreshes. So one client takes only a
-/// part of its backend's connections.
+/// How many permission checks that a client waits for may be with the backend at a time, and
+/// separately how many background refreshes. So one client takes only a part of its backend's
+/// connections.
 const IN_FLIGHT_MAX: usize = 4;
 
-/// For this long after a failure, a publisher with a grant does not wait for the backend at all.
+/// For this long after a failure of the backend, a publisher with a cached permission does not wait
+/// for the backend at all.
 const OUTAGE_MS: u64 = 10_000;
 
-/// A question for the backend of the session's user.
+/// A permission check to send to the backend of the session's user, with the reason for it.
 #[derive(Debug)]
 pub struct Asking {
     pub question: Question,
@@ -42,15 +47,15 @@ pub struct Asking {
 /// Why a session asks its user's backend for a permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// A step waits for the answer.
+    /// An action of the client, such as a declaration, waits for the answer.
     Step,
-    /// A publish waits for the answer, but the shell gives up early, because the client has an old
-    /// grant to go on with. A refresh of that grant gets the answer all the same.
+    /// A publish waits for the answer, but only briefly, because the client can go on with an old
+    /// cached permission. A background refresh of that permission still gets the late answer.
     Brief,
-    /// A grant has outlived its TTL. It stays in use until the answer comes.
+    /// A cached permission has outlived its TTL. It stays in use until the answer comes.
     Refresh,
-    /// The session's periodic review checks a permission that is in use. Nobody
-    /// waits for it, and there may be one for each client of a fleet.
+    /// The session's periodic review checks again a permission that is in use. No client waits for
+    /// the answer, and every one of a great many clients may have such a check.
     Review,
 }
 
@@ -73,24 +78,29 @@ impl Decision {
 /// The answers of the user's backend, and the questions that it has yet to answer.
 #[derive(Default)]
 pub(super) struct Grants {
-    /// The grants by encoded question.
+    /// The cached permissions, by encoded question.
     grants: FxHashMap<Box<[u8]>, Grant>,
     /// The estimated memory of `grants`.
     pub(super) grant_bytes: usize,
-    /// For how long a grant may be used without a refresh, according to the last answer.
+    /// For how long a cached permission may be used without a refresh, according to the backend's
+    /// last answer.
     pub(super) ttl_ms: u64,
     /// When the backend has failed, unless it has answered since.
     failed_ms: Option<u64>,
-    /// The decision on each question that the current step has awaited, by encoded question.
+    /// The decision on each permission that the client's current action has had to wait for, by
+    /// encoded question.
     answers: BTreeMap<Box<[u8]>, Decision>,
     /// The estimated memory of `answers` and of the awaited questions.
     pub(super) answer_bytes: usize,
+    /// The unanswered questions that the client's current action waits for.
     awaited: PendingQuestions,
+    /// The unanswered questions that refresh cached permissions in the background.
     refreshes: PendingQuestions,
     /// Buffer for the encoded question, to save allocations.
     key: Vec<u8>,
 }
 
+/// A permission that the backend has given, and that the session has cached.
 struct Grant {
     /// When the backend has last said yes.
     allowed_ms: u64,
@@ -109,7 +119,8 @@ impl Grant {
     }
 }
 
-/// Questions without an answer. At most [`IN_FLIGHT_MAX`] of them are with the backend.
+/// Permission checks without an answer. At most [`IN_FLIGHT_MAX`] of them were sent to the backend,
+/// and the others wait here.
 #[derive(Default)]
 struct PendingQuestions {
     unasked: VecDeque<Question>,
@@ -129,20 +140,21 @@ impl PendingQuestions {
 }
 
 impl Grants {
-    /// Whether an awaited question has no answer yet.
+    /// Whether the client's current action waits for an answer of the backend.
     #[inline]
     pub(super) fn is_awaiting(&self) -> bool {
         self.awaited.in_flight > 0
     }
 
-    /// Whether the backend has allowed this before, however long ago.
+    /// Whether this permission is in the cache, however long ago the backend has given it.
     pub(super) fn has_grant(&mut self, question: Question<&str>) -> bool {
         encode(question, &mut self.key);
         self.grants.contains_key(&self.key[..])
     }
 
-    /// Decides a question from the current step's answers or from a grant. Otherwise the question
-    /// is awaited. `effects` gets the questions for the backend.
+    /// Decides a permission from the answers kept for the client's current action, or from the
+    /// cache. If neither tells, asks the backend and returns `Decision::Awaited`. Questions for the
+    /// backend, including refreshes of old cache entries, are added to `effects`.
     pub(super) fn decide(
         &mut self,
         question: Question<&str>,
@@ -199,8 +211,8 @@ impl Grants {
             .is_some_and(|failed_ms| now_ms - failed_ms < OUTAGE_MS)
     }
 
-    /// Records the backend's answer, which may be used for `ttl_ms`. `effects` gets the next
-    /// questions for the backend.
+    /// Records the backend's answer about a permission, which may be used for `ttl_ms`. The next
+    /// questions for the backend are added to `effects`.
     pub(super) fn on_answer(
         &mut self,
         asking: &Asking,
@@ -262,8 +274,9 @@ impl Grants {
         self.send_questions(effects);
     }
 
-    /// After a failure of the backend, decides the awaited questions that were not sent yet by
-    /// their old grants. Otherwise each of them could take the backend's whole time limit.
+    /// After a failure of the backend, decides the waiting checks that were not sent yet: one with
+    /// a cached permission is allowed, and any other fails. Otherwise each of them could take the
+    /// backend's whole time limit.
     fn give_up_unasked(&mut self) {
         for question in std::mem::take(&mut self.awaited.unasked) {
             encode(question.map(String::as_str), &mut self.key);
@@ -276,7 +289,7 @@ impl Grants {
         }
     }
 
-    /// Adds the grant for a question that has none. If there is no room, all others are forgotten.
+    /// Caches a permission that is not in the cache yet. If the cache is full, it is cleared first.
     fn add_grant(&mut self, question: Question<&str>, now_ms: u64) {
         if self.grant_bytes >= GRANT_BYTES_MAX {
             self.forget_grants();
@@ -286,7 +299,7 @@ impl Grants {
         self.grant_bytes += ENTRY_BYTES + self.key.len();
     }
 
-    /// Removes the grant for a question, if there is one.
+    /// Removes a permission from the cache, if it is there.
     pub(super) fn revoke(&mut self, question: Question<&str>) {
         encode(question, &mut self.key);
         let removed = self.grants.remove(&self.key[..]);
@@ -295,14 +308,15 @@ impl Grants {
         }
     }
 
-    /// Removes all grants, and the refreshes that were not sent yet.
+    /// Removes all cached permissions, and the refreshes that were not sent yet.
     pub(super) fn forget_grants(&mut self) {
         self.grants = FxHashMap::default();
         self.grant_bytes = 0;
         self.refreshes.unasked = VecDeque::new();
     }
 
-    /// Forgets the answers that were kept for the current step, unless the step still waits.
+    /// Forgets the backend's answers that were kept for the client's current action, unless that
+    /// action still waits for more.
     #[inline]
     pub(super) fn end_step(&mut self) {
         if self.answer_bytes > 0 && !self.is_awaiting() {
@@ -314,7 +328,7 @@ impl Grants {
 
     /// Sends as many of the unasked questions to the backend as may be in flight.
     fn send_questions(&mut self, effects: &mut Vec<Effect>) {
-        // The callers still need `self.key`.
+        // This has a buffer of its own, because the callers still need the contents of `self.key`.
         let mut key = Vec::new();
         while let Some(question) = self.awaited.start_next() {
             encode(question.map(String::as_str), &mut key);
@@ -342,7 +356,7 @@ fn is_publish<S>(question: &Question<S>) -> bool {
 
 /// Replaces the contents of `key` with bytes that identify the question within a session.
 fn encode(question: Question<&str>, key: &mut Vec<u8>) {
-    /// UTF-8 never has this byte.
+    /// Separates the name from the routing key. UTF-8 never has this byte.
     const SEPARATOR: u8 = 0xff;
 
     let (kind, access, name, routing_key) = match question {

@@ -12,6 +12,10 @@
 //!
 //! Messages are requested in batches (`HistoryReads`). A session has one batch in flight, for all
 //! its channels together, and starts the next one when the target queues have room for more copies.
+//!
+//! A *hidden queue* is one that the broker uses for itself, and that clients cannot see. A *group
+//! id* identifies a queue in the cluster. The *target* is the destination of the new binding: a
+//! queue or an exchange.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -31,7 +35,8 @@ use super::{DONE, Operation, Session, Step};
 /// with one log entry.
 const REQUESTS_MAX: u64 = 64;
 
-/// The progress of copying an exchange's history to a new target.
+/// The progress of copying the recent messages of an `x-recent-history` exchange to the destination
+/// of a new binding.
 #[derive(Debug)]
 pub(super) struct History {
     /// Group id of the hidden queue with the history.
@@ -51,8 +56,8 @@ pub(super) struct History {
     copied_to: BTreeSet<GroupId>,
 }
 
-/// A session's batches of requests for exchange histories. They wait until the session may send
-/// more to its queues.
+/// A session's batches of requests for the messages of `x-recent-history` exchanges. The batches
+/// wait until the session may send more to its queues.
 #[derive(Debug, Default)]
 pub(super) struct HistoryReads {
     waiting: VecDeque<(ChannelId, Vec<Read>)>,
@@ -216,9 +221,9 @@ impl Session {
         }
     }
 
-    /// Handles a reply that carries no message, for a request made by
-    /// [`Session::continue_history`]. `reply` is `None` if the queue was deleted or did not answer
-    /// in time.
+    /// Continues copying a history after a queue's reply that carries no message, for a request
+    /// made by [`Session::continue_history`]. `reply` is `None` if the queue was deleted or did not
+    /// answer in time.
     pub(super) fn on_history_reply(
         &mut self,
         channel: ChannelId,
@@ -290,7 +295,7 @@ impl Session {
         };
         let targets = Targets::from_queues(&queues, &input);
 
-        // Encoding them anew leaves out what was meant for the history alone, such as a
+        // Encoding the annotations anew leaves out what was meant for the history alone, such as a
         // de-duplication key.
         let annotations = prost::Message::encode_to_vec(&message.annotations);
         let expiration = properties.expiration.as_ref();

@@ -1,27 +1,29 @@
-//! Why a node does not read a client's socket.
+//! The reasons why a node stops reading a client's socket. Such a reason is called a *hold*.
 
 use std::sync::Once;
 
 use warren_directory::metrics::METRICS;
 
-/// A reason to hold a client back. `deploy/guide/monitoring.md` says what to do about each.
+/// A reason why the node does not read a client's socket. `deploy/guide/monitoring.md` says what to
+/// do about each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hold {
     /// The client has published during a memory or disk alarm.
     Alarm,
     /// The client's queues have yet to store what it has sent.
     Commit,
-    /// This node has yet to apply changes of the metadata that other nodes have answered, or may
-    /// have answered.
+    /// This node has yet to apply metadata changes that other nodes have acknowledged to their
+    /// clients, or may have acknowledged.
     Metadata,
     /// The user's backend has yet to check a permission or a new token.
     AuthBackend,
     /// The client does not read what it is sent.
     UnreadOutput,
-    /// The client has sent much on channels that wait for an answer, or a packet behind one that
-    /// waits.
+    /// The client has sent too much on channels that still wait for the answer to a request, or has
+    /// sent a packet behind one that waits.
     WaitingChannel,
-    /// The client's direct replies are still on their way.
+    /// Too many of the direct replies that the client has published are still on their way to their
+    /// requesters.
     DirectReplies,
     /// The client has more than its share of
     /// [`Budget::Input`](warren_directory::budget::Budget::Input).
@@ -65,7 +67,8 @@ impl Hold {
     }
 }
 
-/// Why one client is held back, if it is. Keeps the node's metrics up to date.
+/// The current reason why one client's socket is not read, if there is one. Keeps the node's
+/// metrics of held connections up to date.
 #[derive(Debug)]
 pub(crate) struct Holding {
     hold: Option<Hold>,
@@ -95,8 +98,8 @@ impl Holding {
         self.hold
     }
 
-    /// Sets the reason, or `None` if the client is read. Adds the time since the last call to the
-    /// metric of the previous reason.
+    /// Sets the reason why the client's socket is not read, or `None` if it is read. Adds the time
+    /// since the last call to the metric of the previous reason.
     pub(crate) fn set(&mut self, hold: Option<Hold>, now_ms: u64) {
         let held_ms = now_ms.saturating_sub(self.counted_ms);
         self.counted_ms = now_ms;

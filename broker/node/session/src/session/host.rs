@@ -1,5 +1,9 @@
-//! What every shell of a session does, with or without a socket: registers it with the node, keeps
-//! its clock, performs its effects and reports its statistics.
+//! What every shell of a session does, with or without a socket: it registers the session with the
+//! node, keeps the session's clock, carries out its effects and reports its statistics.
+//!
+//! The *shell* is the code that runs a session and does its IO. An *effect* is an action with IO
+//! that the session asks its shell for. A *backend* is a source of logins and permissions, such as
+//! an LDAP server.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,10 +31,12 @@ use super::{
 };
 use crate::logins::{LoginError, Trace, Urgency};
 
-/// How long a backend can hold up a publisher that has an old grant to go on with.
+/// How long a publisher waits for the login backend if it has an old cached permission to go on
+/// with.
 const BRIEF_WAIT: Duration = Duration::from_secs(1);
 
-/// An effect in progress. It resolves to what the session has to be told.
+/// An action that the shell is carrying out for a session. It resolves to the result to pass to the
+/// session.
 type PendingEffect = LocalBoxFuture<'static, Completion>;
 
 /// The parts of a node that its sessions use.
@@ -51,6 +57,7 @@ pub struct Host {
     shared: Arc<Shared>,
     id: SessionId,
     endpoints: Endpoints,
+    /// The zero of the session's clock.
     started: Instant,
     pub leaders: Leaders,
 }
@@ -110,8 +117,8 @@ impl Host {
         self.started.elapsed().as_millis() as u64 + 1
     }
 
-    /// Starts the session's effects. The shell polls the futures, and passes their results to
-    /// [`Session::complete`].
+    /// Takes the actions with IO that the session has asked for, and starts them. The shell polls
+    /// the returned futures, and passes their results to [`Session::complete`].
     pub fn perform(&self, session: &mut Session) -> Vec<PendingEffect> {
         let mut pending = Vec::new();
         for effect in session.take_effects() {
@@ -139,8 +146,8 @@ impl Host {
                 })))
             }
             Effect::EndExclusive => {
-                // If this fails, the periodic search for orphans deletes the exclusive queues
-                // later.
+                // If this fails, the periodic search for queues whose session has ended deletes the
+                // exclusive queues later.
                 let outcome = self.submit(Change::SessionEnded { session: self.id }, "");
                 Some(Box::pin(outcome.map(|_| Completion::EndExclusive)))
             }
@@ -238,7 +245,8 @@ impl Host {
         })
     }
 
-    /// Passes the session's events to the node, and its counters if a report is due.
+    /// Publishes the node's events about this session, such as `channel.created`. Also passes the
+    /// session's counters to the node's statistics, if a report is due.
     pub fn report(&self, protocol: &mut dyn Protocol) {
         activity::report(protocol, self.shared.directory.events());
         if let Some(report) = protocol.take_report() {
@@ -246,8 +254,8 @@ impl Host {
         }
     }
 
-    /// After a panic: tells the queues that the session has ended, without using its state. The
-    /// periodic search for orphans deletes its exclusive queues.
+    /// After a panic: tells the queues that the session has ended, without using the session's
+    /// state. The periodic search for queues whose session has ended deletes its exclusive queues.
     pub fn on_crashed(&self) {
         self.shared.directory.end_failed_session(self.id);
     }

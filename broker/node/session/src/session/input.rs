@@ -10,13 +10,20 @@
 //! A protocol implements [`FrameReader`], and [`read_frames`] decides when it is called. A frame
 //! that waits stays in the input. The session remembers that, so the shell offers the input again
 //! when the wait is over, even if the client sends nothing more.
+//!
+//! To *perform* a frame is to do what the client asks for in it. A *turn* is one pass in which a
+//! session handles what is waiting for it, such as the bytes of one socket read. The *shell* is the
+//! code that runs a session and does its IO. The *protocol* is the code that translates between the
+//! client's wire protocol and the session. The *catalog* is this node's snapshot of the cluster's
+//! metadata. The node's *lease* is the time for which it may route by its own copy of the metadata.
+//! A permission check is *undecided* while it waits for a login backend or for that lease.
 
 use bytes::BytesMut;
 use warren_model::exchange::TURN_STEPS_MAX;
 
 use super::{Event, Phase, Protocol, Session};
 
-/// The part of a protocol that finds frames in the client's input and performs them.
+/// The part of a protocol that finds frames in the client's input and executes them.
 ///
 /// The `input` of each method begins at the next frame. It is never empty, except in
 /// [`FrameReader::before_frame`] and [`FrameReader::needs_metadata`].
@@ -25,20 +32,22 @@ pub trait FrameReader: Protocol {
     /// only its length if it is still in the input.
     type Frame;
 
-    /// Whether the next frame depends on the metadata. On a node that lags, such a frame waits for
-    /// the changes that other nodes have answered.
+    /// Whether the next frame depends on the metadata. If this node's copy lags, such a frame waits
+    /// until the node has the changes that other nodes have already acknowledged to their clients.
     fn needs_metadata(input: &[u8]) -> bool;
 
-    /// Does what must precede the next frame, even if that frame then has to wait.
+    /// Lets the protocol do what must precede the next frame. It is called even if that frame then
+    /// has to wait.
     fn before_frame(&mut self, _input: &mut BytesMut) {}
 
-    /// Whether the next frame may be performed although the protocol [is busy](Protocol::is_busy).
+    /// Whether the next frame may be executed although the protocol [is busy](Protocol::is_busy)
+    /// with an earlier one.
     fn may_overtake(&self, _input: &[u8]) -> bool {
         false
     }
 
-    /// Whether the next frame publishes, and so has to wait until an alarm is over. Only called
-    /// during an alarm.
+    /// Whether the next frame publishes, and so has to wait until a memory or disk alarm is over.
+    /// Only called during an alarm.
     ///
     /// A protocol that can tell its clients of an alarm keeps the default, and calls
     /// [`Session::block`] itself.
@@ -49,7 +58,8 @@ pub trait FrameReader: Protocol {
     /// Finds the end of the next frame. Closes the connection if the input is malformed.
     fn measure(&mut self, input: &mut BytesMut) -> Measured<Self::Frame>;
 
-    /// Performs a complete frame. If that is done, the frame must be gone from the input.
+    /// Executes a complete frame. If the result is `Performed::Done`, the frame must have been
+    /// removed from the input.
     fn perform(&mut self, frame: Self::Frame, input: &mut BytesMut) -> Performed;
 }
 
@@ -93,22 +103,24 @@ impl<F> Measured<F> {
     }
 }
 
-/// What has become of a frame.
+/// The result of an attempt to execute a client's frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Performed {
-    /// The frame was performed or refused.
+    /// The frame was executed or refused.
     Done,
-    /// The frame has changed nothing and is still in the input, because a permission is undecided
-    /// or the protocol has become [busy](Protocol::is_busy). It is measured again after that.
+    /// The frame has changed nothing and is still in the input, because a permission check has no
+    /// answer yet or the protocol has become [busy](Protocol::is_busy). The frame is tried again
+    /// when that wait is over.
     Postponed,
 }
 
 /// The input that [`read_frames`] has not consumed.
 #[derive(Clone, Copy, Debug)]
 pub struct InputLeft {
-    /// The length of the input.
+    /// The length of the remaining input, in bytes.
     pub bytes: usize,
-    /// The input begins with a frame that was incomplete when its message size was announced.
+    /// Whether the input begins with an incomplete frame whose message size was already passed to
+    /// `Session::announce`.
     pub is_announced: bool,
 }
 
@@ -120,13 +132,14 @@ pub(super) struct NextFrame {
     /// The frame waits because the protocol [is busy](Protocol::is_busy). The socket is not read
     /// meanwhile.
     pub(super) awaits_protocol: bool,
-    /// The frame [needs the metadata](FrameReader::needs_metadata), which were outdated.
+    /// The frame [needs the metadata](FrameReader::needs_metadata), and this node's copy of them
+    /// was outdated.
     needs_metadata: bool,
-    /// The frame's message size was announced.
+    /// Whether the size of the frame's message was already passed to `Session::announce`.
     is_announced: bool,
 }
 
-/// Performs the frames in `input` until one is incomplete or has to wait, or until the session has
+/// Executes the frames in `input` until one is incomplete or has to wait, or until the session has
 /// events for the protocol. Each protocol calls this in [`Protocol::on_input`].
 ///
 /// The function is generic so that a frame costs no dynamic dispatch.
@@ -190,7 +203,7 @@ fn update_waiting<R: FrameReader>(reader: &mut R, input: &mut BytesMut) {
     let session = reader.session_mut();
     session.io.next_frame.awaits_protocol = awaits_protocol;
 
-    // The rest is decided once the protocol has had the events.
+    // Whether the frame waits is decided later, once the protocol has handled the session's events.
     if !session.events.is_empty() {
         return;
     }
@@ -213,32 +226,36 @@ fn postpone_frame(reader: &mut impl FrameReader) {
 }
 
 impl Session {
-    /// Whether the protocol may perform a frame that it has held back: it has had all events, no
-    /// earlier frame is half done, and this turn is still within its limit of work.
+    /// Whether the protocol may now execute a frame that it has held back. That requires that the
+    /// protocol has handled all events, that no earlier frame is half done, and that this turn is
+    /// still within its limit of processor time.
     #[inline]
     pub fn may_work(&self) -> bool {
         self.events.is_empty() && !self.is_amid_step() && self.work < TURN_STEPS_MAX
     }
 
-    /// Whether a frame that was read has yet to be performed, or to be finished.
+    /// Whether a frame that was read from the socket still waits to be executed, or waits for the
+    /// result of a check.
     pub fn has_input_left(&self) -> bool {
         self.io.next_frame.is_waiting || self.is_undecided()
     }
 
-    /// Whether a frame has waited in the input, and can be performed now.
+    /// Whether a frame has waited in the input, and can be executed now.
     pub(super) fn can_continue_input(&self) -> bool {
         self.io.next_frame.is_waiting && !self.must_input_wait()
     }
 
-    /// Whether an earlier frame is half done: a large message was not sent to all its queues, or a
-    /// check is undecided. No frame may overtake either, least of all a close.
+    /// Whether an earlier frame is half done: a large message was not yet sent to all its queues,
+    /// or a check waits for the login backend or the node's lease. No later frame may overtake that
+    /// one, least of all a close.
     #[inline]
     pub(super) fn is_amid_step(&self) -> bool {
         self.has_deferred_publishes() || self.is_undecided()
     }
 
-    /// Whether the input waits for this node's lease on the metadata, or for changes that other
-    /// nodes have answered. A handshake does not wait for the changes: it would time out.
+    /// Whether the client's input has to wait until this node may trust its copy of the metadata:
+    /// the node lacks its lease, or lacks changes that other nodes have acknowledged to clients. A
+    /// handshake does not wait for such changes, because it would time out.
     #[inline]
     pub(super) fn awaits_metadata(&self) -> bool {
         let awaits_changes = self.io.next_frame.needs_metadata
@@ -247,8 +264,8 @@ impl Session {
         self.io.awaits_lease || awaits_changes
     }
 
-    /// Whether the catalog lacks a change that was complete before the client's last input, because
-    /// this node lags.
+    /// Whether this node's copy of the metadata lacks a change that was complete before the
+    /// client's last input.
     #[inline]
     pub(super) fn is_catalog_outdated(&self) -> bool {
         self.io.reached < self.io.required
@@ -263,13 +280,14 @@ impl Session {
         )
     }
 
-    /// Whether the next frame of the input may be performed in this turn.
+    /// Whether the next frame of the input may be executed now, without waiting for a later turn.
     #[inline]
     fn may_start_frame(&self) -> bool {
         self.may_work() && !self.must_input_wait()
     }
 
-    /// Whether the input waits for something that a new turn alone does not bring.
+    /// Whether the input waits for something outside the session, such as a reply or the end of an
+    /// alarm, so that just running the session again would not help.
     #[inline]
     fn must_input_wait(&self) -> bool {
         self.phase.holds_input()

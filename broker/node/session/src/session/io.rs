@@ -1,5 +1,10 @@
 //! A session's view of its socket: whether it is read, when the client was last heard from, and
 //! what waits to be written. [`input`](super::input) takes the frames from what was read.
+//!
+//! A *turn* is one pass in which a session handles what is waiting for it, such as the bytes of one
+//! socket read. The *shell* is the code that runs a session and does its IO. The *protocol* is the
+//! code that translates between the client's wire protocol and the session. The node's *lease* is
+//! the time for which it may route by its own copy of the metadata.
 
 use std::collections::VecDeque;
 
@@ -34,21 +39,22 @@ pub(super) struct Io {
     /// Whether the first frame of the input waits, and why.
     pub(super) next_frame: NextFrame,
 
-    /// The index in the metadata's log that the client's input may rely on:
-    /// [`View::required`](super::View::required) at the last read.
+    /// The index in the metadata's log that this node must have reached to serve the client's
+    /// latest input: [`View::required`](super::View::required) at the last socket read.
     pub(super) required: u64,
     /// The index in the metadata's log up to which this node serves clients:
     /// [`View::served`](super::View::served) at the turn's start.
     pub(super) reached: u64,
-    /// Whether the node had its lease on the metadata at the turn's start.
+    /// Whether the node had its lease at the turn's start, and so could route by its own copy of
+    /// the metadata.
     pub(super) has_lease: bool,
     /// Whether, at the turn's start, the node had stopped waiting for changes of the metadata that
     /// it lacks: [`View::has_given_up`](super::View::has_given_up).
     pub(super) has_given_up: bool,
-    /// A check is undecided until the node has its lease again.
+    /// Whether a request or publish waits until the node has its lease on the metadata again.
     pub(super) awaits_lease: bool,
 
-    /// The shell has stopped reading the socket.
+    /// Whether the shell has stopped reading the socket.
     is_paused: bool,
     /// When `is_paused` last changed.
     pause_changed_ms: u64,
@@ -56,7 +62,8 @@ pub(super) struct Io {
     pub(super) holding: Holding,
     /// The cluster's memory and disk alarms.
     alarms: ActiveAlarms,
-    /// The client has published during an alarm.
+    /// Whether the client has published during an alarm, so that its input waits for the alarm's
+    /// end.
     is_blocked: bool,
 
     /// The interval in which the broker expects to hear from the client; 0: never.
@@ -79,7 +86,7 @@ pub(super) struct Io {
 /// Something in the output that needs an action once the socket has taken its last byte.
 #[derive(Debug)]
 struct Unwritten<T> {
-    /// The number of bytes that the connection has sent once the item is written.
+    /// The value that the connection's total of sent bytes has once the item is written.
     end_offset: u64,
     item: T,
 }
@@ -98,17 +105,18 @@ pub(super) struct SentDelivery {
     pub(super) len: u32,
 }
 
-/// What a protocol must know of a layer that carries messages instead of a byte stream, as
-/// WebSocket can.
+/// What a protocol must know of a transport that carries its frames in messages instead of a byte
+/// stream, as WebSocket can.
 #[derive(Debug)]
 pub struct Upgrade {
-    /// The protocol calls this before each of its frames.
+    /// Writes the transport's message header. The protocol calls it before each of its frames.
     pub framing: Framing,
     /// The login that the client has given in its HTTP request.
     pub credentials: Option<PlainCredentials>,
 }
 
-/// Appends the header of a layer's message, for a payload of this kind and length in bytes.
+/// A function that appends the header of a WebSocket message to the output, for a payload of this
+/// kind and length in bytes.
 pub type Framing = fn(&mut BytesMut, Payload, usize);
 
 /// The kind of a WebSocket message.
@@ -129,8 +137,8 @@ impl Session {
         self.io.received_ms = self.now_ms;
         self.io.traffic.recv_oct += new_bytes as u64;
         if new_bytes > 0 {
-            // The process may have been frozen since the turn began, and this input be newer than
-            // the lease or the routes.
+            // The process may have been frozen since the turn began. This input could then be newer
+            // than the cached lease or routes, so they are read again.
             self.begin_turn(self.now_ms);
             self.io.required = self.view.required();
         }
@@ -187,8 +195,8 @@ impl Session {
             && !self.has_deferred_publishes()
     }
 
-    /// Returns whether the shell is to read the socket until the next turn, and records that for
-    /// the heartbeat timeout and for the metrics.
+    /// Decides whether the shell reads the socket until the session runs again, and returns true if
+    /// so. Records the decision for the heartbeat timeout and for the metrics.
     pub fn decide_reading(&mut self) -> bool {
         let is_paused = !self.wants_input();
         if is_paused != self.io.is_paused {
@@ -238,7 +246,8 @@ impl Session {
         self.io.alarms.is_any()
     }
 
-    /// Takes no further input until the alarms are over. Returns the reason, for the client.
+    /// Blocks a client that publishes during a memory or disk alarm: its further input waits until
+    /// the alarms are over. Returns the reason, to be told to the client.
     pub fn block(&mut self) -> &'static str {
         self.io.is_blocked = true;
         self.io.alarms.reason()
@@ -297,8 +306,8 @@ impl Session {
         });
     }
 
-    /// If the consumer is a link whose deliveries need no acknowledgement, acknowledges those that
-    /// are still in the output, so that the link's end does not requeue them.
+    /// If the consumer is an AMQP 1.0 link whose deliveries need no acknowledgement, acknowledges
+    /// those deliveries that are still in the output, so that the link's end does not requeue them.
     pub(super) fn ack_unwritten(&mut self, consumer_id: u32, consumer: &Consumer) {
         if !(consumer.is_link && consumer.no_ack) {
             return;
@@ -359,8 +368,8 @@ impl Session {
         self.io.upgrade = Some(Box::new(upgrade));
     }
 
-    /// The layer that carries the protocol's frames as messages; `None` if the output is a plain
-    /// byte stream.
+    /// The WebSocket layer that carries the protocol's frames as messages; `None` if the output is
+    /// a plain byte stream.
     #[inline]
     pub fn upgrade(&self) -> Option<&Upgrade> {
         self.io.upgrade.as_deref()

@@ -1,4 +1,8 @@
 //! Finds the leaders of the queues that a session uses, and sends the session's batches to them.
+//!
+//! The *directory* is this node's knowledge of where queues, sessions and leaders are. A *round* is
+//! an interval of time in which the other nodes are asked at most once for a queue's leader. A
+//! *dormant* queue is an idle one whose replicas run no actor.
 
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
@@ -14,10 +18,11 @@ use warren_proto::record::SessionId;
 
 use super::BatchSender;
 
-/// The length of a round: the minimum time between two requests to the other nodes for a queue's
-/// unknown leader.
+/// The minimum time between two requests to the other nodes for a queue's unknown leader. An
+/// interval of this length is called a round.
 const ROUND_MS: u64 = 250;
-/// The pause between those requests doubles each time, up to this many rounds.
+/// The pause between two requests for a queue's unknown leader doubles each time, up to this many
+/// times `ROUND_MS`.
 const PAUSE_ROUNDS_MAX: u64 = 8;
 
 /// The leaders of the queues that a session uses, as far as this node knows them.
@@ -28,8 +33,8 @@ pub struct Leaders {
     /// The leaders by group id. The session watches each of these queues in the directory, which
     /// reports leader changes.
     known: FxHashMap<GroupId, Leader>,
-    /// Queues that were deleted before the session watched them. The directory does not report
-    /// those.
+    /// Queues that were deleted before the session began to watch them. The directory does not
+    /// report those deletions.
     deleted: Vec<GroupId>,
     /// The queues whose leader is needed but unknown.
     searches: FxHashMap<GroupId, LeaderSearch>,
@@ -40,9 +45,9 @@ pub struct Leaders {
 
 /// The back-off for asking the other nodes for one queue's leader.
 struct LeaderSearch {
-    /// The first round in which they may be asked again.
+    /// The first round in which the other nodes may be asked again.
     due_round: u64,
-    /// How many rounds to pause after that request.
+    /// How many rounds to pause after the next request.
     pause_rounds: u64,
 }
 
@@ -71,7 +76,8 @@ impl Leaders {
         }
     }
 
-    /// To be called regularly: allows asking other nodes for unknown leaders again.
+    /// Starts a new round once `ROUND_MS` has passed, which allows asking the other nodes for
+    /// unknown leaders again. To be called regularly.
     pub fn on_tick(&mut self, now_ms: u64) {
         if now_ms >= self.round_started_ms + ROUND_MS {
             self.round += 1;
@@ -100,7 +106,8 @@ impl Leaders {
         self.searches.remove(&group);
     }
 
-    /// Ends a turn. Returns the queues that were found to be deleted.
+    /// Returns the queues that turned out to be deleted when the session began to watch them, and
+    /// stops watching them. To be called each time the session has handled its input and events.
     pub fn end_turn(&mut self) -> Vec<GroupId> {
         let deleted = std::mem::take(&mut self.deleted);
         for group in &deleted {
@@ -110,7 +117,8 @@ impl Leaders {
         deleted
     }
 
-    /// The leader of a queue. At the first use, the session begins to watch the queue.
+    /// The leader of a queue. At the first use, the session subscribes to the queue's leader
+    /// changes in the node's directory.
     fn watched_leader(&mut self, group: GroupId) -> &Leader {
         let vacant = match self.known.entry(group) {
             Entry::Occupied(known) => return known.into_mut(),
@@ -194,8 +202,8 @@ impl BatchSender for Leaders {
         }
 
         // A session that only consumes sends no batches, so nothing else would look for the leader.
-        // It waits until the request is repeated, because a queue that is awake announces its next
-        // leader.
+        // The search only begins when the resync is repeated, because a queue that is not dormant
+        // announces its next leader by itself.
         match self.searches.entry(group) {
             Entry::Occupied(_) => directory.ask(group, true),
             Entry::Vacant(vacant) => {

@@ -1,6 +1,11 @@
 //! The bookkeeping of each channel: publishes that wait for their confirms, deliveries that wait
 //! for their settlement, and the statistics of both. Publishes and deliveries are each numbered
 //! from 1.
+//!
+//! That record of one channel is its *ledger*. To *settle* a delivery is to ack, nack or reject it.
+//! A *turn* is one pass in which a session handles what is waiting for it, such as the bytes of one
+//! socket read. The *protocol* is the code that translates between the client's wire protocol and
+//! the session. A *group id* identifies a queue in the cluster.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +29,8 @@ use super::transaction::Transaction;
 use super::unacked::{Unacked, UnackedMessage};
 use super::{DONE, Event, KEPT_SLOTS, NO_CONSUMER, NackCause, Operation, Session, Tags};
 
-/// What the session knows of one channel.
+/// The session's record of one channel: its unconfirmed publishes, unsettled deliveries, consumers
+/// and statistics.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     pub(super) channel: ChannelId,
@@ -34,10 +40,12 @@ pub(super) struct Ledger {
     pub(super) transaction: Option<Transaction>,
     /// The ids of the channel's consumers.
     pub(super) consumers: BTreeSet<u32>,
+    /// The prefetch limit for the whole channel, and its division among the consumers.
     pub(super) prefetch: SharedPrefetch,
     /// The delivery tag of the last delivery.
     last_tag: u64,
     pub(super) unacked: Unacked,
+    /// The channel's counters for the node's statistics.
     pub(super) tally: ChannelTally,
     /// This channel's part of [`Ledgers::unsettled_bytes`].
     counted_bytes: usize,
@@ -45,23 +53,26 @@ pub(super) struct Ledger {
     is_touched: bool,
 }
 
-/// The ledgers of a session's open channels.
+/// The records of a session's open channels, with totals of their memory.
 #[derive(Debug, Default)]
 pub(super) struct Ledgers {
     pub(super) by_number: FxHashMap<u16, Box<Ledger>>,
-    /// The channels that [`Session::finish_channels`] has to look at.
+    /// The channels that may have changed in this turn, which [`Session::finish_channels`] has to
+    /// look at.
     touched: Vec<ChannelId>,
-    /// The number of channels that were ever opened.
+    /// The number of channels that the session has ever opened. It tells apart channels that reuse
+    /// a channel number.
     openings: u32,
-    /// The memory in which the ledgers track unsettled deliveries, including those whose settlement
-    /// is not committed.
+    /// The bytes of memory used to track the unsettled deliveries of all channels, including
+    /// deliveries whose settlement waits in a transaction.
     pub(super) unsettled_bytes: usize,
-    /// The memory of the messages in open transactions.
+    /// The bytes of memory that the messages in all open transactions take.
     pub(super) transaction_bytes: usize,
 }
 
 impl Ledgers {
-    /// Adds the ledger of a new channel, and returns the channel's id. The number must be unused.
+    /// Adds the record of a new channel, and returns the channel's id. No open channel may have
+    /// this `number`.
     pub(super) fn add(&mut self, number: u16, confirms: Option<Confirms>) -> ChannelId {
         self.openings = self.openings.wrapping_add(1);
         let channel = ChannelId {
@@ -81,8 +92,8 @@ impl Ledgers {
         channel
     }
 
-    /// The ledger of a channel; `None` if the channel was dropped. The channel counts as changed,
-    /// so [`Session::finish_channels`] looks at it when the turn ends.
+    /// The record of a channel; `None` if the channel was dropped. Marks the channel as changed, so
+    /// that [`Session::finish_channels`] looks at it when the turn ends.
     #[inline]
     pub(super) fn get_mut(&mut self, channel: ChannelId) -> Option<&mut Ledger> {
         let ledger = self.by_number.get_mut(&channel.number)?;
@@ -97,7 +108,7 @@ impl Ledgers {
         Some(ledger)
     }
 
-    /// The ledger of a channel that is making a request.
+    /// The record of a channel that is making a request, and so must still be open.
     ///
     /// # Panics
     ///
@@ -114,7 +125,7 @@ pub(super) enum PublishOutcome {
     Stored,
     /// The queue has refused the publishes, or has not answered in time.
     Refused(NackCause),
-    /// The queue has ended, and may not have received the publishes.
+    /// The queue was deleted, and may not have received the publishes.
     Lost,
 }
 
@@ -147,8 +158,9 @@ struct DeliverySource<'a> {
 }
 
 impl Session {
-    /// Records that the client gets a message, and has `write` put it into the output. `write` gets
-    /// the consumer tag (empty without a consumer), the delivery tag and the content.
+    /// Delivers a message to the client: assigns its delivery tag, has `write` encode it into the
+    /// output, and tracks it until it is settled. `write` gets the consumer tag (empty without a
+    /// consumer), the delivery tag and the content.
     ///
     /// Returns the result of `write`; `None` if the channel or the consumer has ended, or the
     /// message is unreadable.
@@ -224,7 +236,8 @@ impl Session {
         Some(written)
     }
 
-    /// Discards a message that cannot be decoded. A get that it was to answer finds nothing.
+    /// Has the queue discard a delivered message that cannot be decoded. If the message was the
+    /// answer to a get, the client is told that the queue is empty.
     #[cold]
     fn discard_unreadable(
         &mut self,
@@ -242,8 +255,8 @@ impl Session {
         }
     }
 
-    /// Records that the client gets a chunk of a stream, and calls `write` with its head and its
-    /// entries.
+    /// Delivers a chunk (consecutive messages of a stream) to the client, and counts it. `write`
+    /// gets the chunk's head and its entries, and encodes them into the output.
     pub fn deliver_chunk(
         &mut self,
         channel: ChannelId,
@@ -293,7 +306,8 @@ impl Session {
             return;
         };
 
-        // A client that forwards messages learns of a refusal separately, and gets a confirm.
+        // A shovel or federation link learns of a refusal through `misses`, and gets an ack instead
+        // of a nack.
         if let Some(misses) = &mut self.misses
             && let PublishOutcome::Refused(cause) = outcome
         {
@@ -322,8 +336,8 @@ impl Session {
         }
 
         if self.permissions.device.is_some() {
-            // A protocol may route a message after its store has confirmed it, which needs all
-            // bindings so far.
+            // A protocol such as MQTT may route a message only after its store has confirmed it.
+            // That routing must see all bindings that were made until now.
             self.io.required = self.view.required();
         }
         ledger
@@ -332,8 +346,9 @@ impl Session {
         confirms.drain(out);
     }
 
-    /// Does once for each changed channel what would be too costly for each message: counts its
-    /// memory, announces its confirms, and divides its prefetch limit again.
+    /// Does the work that would be too costly for each message, once for each channel that has
+    /// changed: divides its prefetch limit among its consumers again, tells the protocol of due
+    /// confirms, and counts its memory.
     pub(super) fn finish_channels(&mut self) {
         let mut touched = std::mem::take(&mut self.ledgers.touched);
         for &channel in &touched {
@@ -348,7 +363,8 @@ impl Session {
         self.ledgers.touched = touched;
     }
 
-    /// Ends the turn for one changed channel.
+    /// Does the work of `finish_channels` for one channel. Also answers the channel's basic.qos if
+    /// the new prefetch limit is in force now.
     fn finish_channel(&mut self, channel: ChannelId) {
         self.rebalance_prefetch(channel);
         let Some(ledger) = self.ledgers.get_mut(channel) else {
@@ -432,7 +448,8 @@ impl Session {
         self.count_channels();
     }
 
-    /// The memory in which the ledgers track unsettled deliveries.
+    /// The bytes of memory that the session uses to track the unsettled deliveries of all its
+    /// channels.
     pub fn unsettled_bytes(&self) -> usize {
         self.ledgers.unsettled_bytes
     }
@@ -479,7 +496,8 @@ impl Ledger {
         }
     }
 
-    /// The channel's gauges: those that only its protocol knows, completed from this ledger.
+    /// The channel's gauges for statistics. `of_protocol` has those that only the protocol knows,
+    /// and the others are filled in from this record.
     pub(super) fn gauges(&self, of_protocol: ClientGauges) -> ClientGauges {
         let transaction = self.transaction.as_ref();
         ClientGauges {

@@ -2,6 +2,11 @@
 //!
 //! A session ends in three steps: its queues apply what they were sent, they are told that it has
 //! ended, and its exclusive queues are deleted.
+//!
+//! The *shell* is the code that runs a session and does its IO. The *protocol* is the code that
+//! translates between the client's wire protocol and the session. A *tick* is a call of the
+//! session's timer handler. During a migration, a virtual host moves in from another broker, and
+//! the *switch* is the pause in which this cluster takes it over.
 
 use warren_cluster::GroupId;
 
@@ -43,11 +48,14 @@ pub enum Phase {
     Opening,
     /// Waits for the other nodes' connection counts, because a limit applies. Further input waits.
     CheckingLimits,
-    /// The vhost is being switched to this cluster. Further input waits.
+    /// The vhost's migration from another broker is in its final switch to this cluster. Further
+    /// input waits.
     Switching,
-    /// The shell logs the client in to the broker that still has its vhost. Further input waits.
+    /// The vhost is still on the broker that it is migrated from, and the shell is logging the
+    /// client in there. Further input waits.
     Dialing,
-    /// The shell passes all bytes on between the client and the broker that still has its vhost.
+    /// The vhost is still on the broker that it is migrated from, and the shell passes all bytes on
+    /// between that broker and the client.
     Relayed,
     /// The virtual host is open, and the client can use channels.
     Running,
@@ -55,9 +63,9 @@ pub enum Phase {
     Closing,
     /// Input is discarded and nothing is sent until the socket is closed.
     Refused,
-    /// The client closes the connection, and is answered once the session has ended.
+    /// The client has asked to close the connection, and is answered once the session has ended.
     Answering,
-    /// Only the rest of the output is still written.
+    /// The connection is closed, except that the rest of the output is still written.
     Closed {
         /// Whether the output ends with the answer to the client's close.
         by_client: bool,
@@ -67,7 +75,8 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// Whether the protocol must leave the client's input alone.
+    /// Whether the client's input has to wait in this phase, so that the protocol must not process
+    /// it.
     #[inline]
     pub(super) fn holds_input(self) -> bool {
         matches!(
@@ -80,7 +89,8 @@ impl Phase {
         )
     }
 
-    /// Whether the protocol must tell the client of an [`End::Fault`].
+    /// Whether, in this phase, the protocol must send the client an error when the broker closes
+    /// the connection with [`End::Fault`].
     pub fn is_told_of_faults(self) -> bool {
         matches!(
             self,
@@ -185,7 +195,8 @@ impl Session {
         }
     }
 
-    /// Has the protocol close the connection with this error.
+    /// Closes the connection because of this error. A client that has logged in is told through its
+    /// protocol, unless it is relayed to another broker.
     pub(super) fn fail(&mut self, refusal: Refusal) {
         match self.phase {
             Phase::Starting | Phase::CheckingLogin => self.end(End::AfterOutput),
@@ -205,8 +216,10 @@ impl Session {
         self.end(End::HangUp);
     }
 
-    /// Enters one of the last phases, for at most `within_ms`. Each queue releases the session's
-    /// messages and consumers when it is told that the session has ended.
+    /// Enters one of the closing phases, after which the socket is closed within `within_ms`. The
+    /// first call also drops all channels and consumers, and begins to wait for the queues. Each
+    /// queue releases the session's messages and consumers later, when it is told that the session
+    /// has ended.
     fn enter_end(&mut self, phase: Phase, within_ms: Option<u64>) {
         let was_open = self.phase == Phase::Running;
         self.phase = phase;
@@ -248,7 +261,7 @@ impl Session {
         self.queues.is_all_applied() && self.submitted == 0 && !self.has_deferred_publishes()
     }
 
-    /// Takes the next step of the session's end if the last one is done or has taken too long.
+    /// Takes the next step of the session's end if the previous step is done or has taken too long.
     pub(super) fn continue_ending(&mut self) {
         match self.ending {
             Ending::Draining { until_ms } if self.is_drained() || self.now_ms >= until_ms => {
@@ -284,7 +297,8 @@ impl Session {
         }
     }
 
-    /// Completes the session's end. A client that has closed the connection is answered now.
+    /// Completes the session's end, once its exclusive queues are deleted or the wait for that is
+    /// over. A client that has closed the connection is answered now.
     pub(super) fn on_exclusive_deleted(&mut self) {
         let Ending::Deleting { .. } = self.ending else {
             return;
@@ -415,13 +429,13 @@ impl Session {
         timers.into_iter().flatten().min()
     }
 
-    /// The interval of the ticks while an answer of a queue is outstanding.
+    /// How often timeouts are checked while an answer of a queue is outstanding.
     fn queue_tick_interval_ms(&self) -> u64 {
         if self.permissions.device.is_none() {
             return TICK_MS;
         }
-        // A fleet of devices that waits backs off. Its ticks alone could keep the node from
-        // answering it.
+        // Clients with a client id, as in MQTT, back off while they wait. There can be so many that
+        // their ticks alone could keep the node from answering them.
         match self.queues.silent_ticks {
             0 => TICK_MS,
             1 => 4 * TICK_MS,

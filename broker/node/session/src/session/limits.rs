@@ -1,6 +1,10 @@
 //! Limits and settings for client connections: the bounds on what a client can make a node hold.
 //!
 //! `budget.rs` adds up all connections of the node, and `files.rs` divides its file descriptors.
+//!
+//! A connection's *share* is what it may use of a node-wide memory limit that runs low. A command
+//! is *unapplied* until its queue has applied it. A *replier* is a client that publishes direct
+//! replies.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -36,10 +40,11 @@ pub(crate) const STALLED_MS: u64 = 3_000;
 /// While more bytes than this of a connection's direct replies are in transit, its socket is not
 /// read.
 pub const REPLY_BYTES_MAX: usize = 128 << 10;
-/// How often a paused replier checks whether its direct replies are still in transit.
+/// How often a connection that is paused for its direct replies checks whether they are still in
+/// transit.
 pub const REPLY_POLL_MS: u64 = 1;
-/// After this time, direct replies in transit no longer pause their replier, so that an unreachable
-/// node does not block the replies to other nodes.
+/// After this time, direct replies in transit no longer pause the connection that sent them, so
+/// that an unreachable node does not block the replies to other nodes.
 pub const REPLY_STALLED_MS: u64 = 250;
 /// Maximum number of requests of one connection that are in flight.
 pub const REQUESTS_MAX: usize = 16;
@@ -57,8 +62,8 @@ pub(crate) const MODEST_OPENED_BYTES: usize = 1 << 20;
 /// While memory for unread output ([`Limits::unread`]) is rationed, a client that has used up its
 /// share and reads nothing for this long is disconnected.
 pub const SEND_TIMEOUT_MS: u64 = 30_000;
-/// A connection that has made more declarations than this may only declare more while the topology
-/// takes less than 3/4 of [`Limits::topology_bytes_max`].
+/// A connection that has made more declarations than this may only declare more while all queues,
+/// exchanges and bindings take less than 3/4 of [`Limits::topology_bytes_max`].
 pub const FEW_DECLARATIONS: usize = 100;
 
 /// Maximum number of a node's connections that have not logged in yet.
@@ -95,13 +100,14 @@ pub struct Limits {
     pub transaction_messages_max: usize,
     /// What the broker adds to incoming and outgoing messages, such as timestamps.
     pub interceptors: Interceptors,
-    /// Milliseconds since 1970, for interceptors and expiry. A session's own time counts from its
-    /// start.
+    /// Returns the milliseconds since 1970, for interceptors and expiry. A session's own time
+    /// counts from its start.
     pub wall_ms: fn() -> u64,
-    /// Milliseconds since 1970 as a majority of the nodes has them; 0 while their clocks disagree.
+    /// Returns the milliseconds since 1970 on which a majority of the nodes agree; 0 while their
+    /// clocks disagree.
     pub agreed_ms: fn() -> u64,
-    /// How many milliseconds have passed since a time from `agreed_ms`; 0 while the clocks
-    /// disagree.
+    /// Returns how many milliseconds have passed since a time that `agreed_ms` has returned; 0
+    /// while the nodes' clocks disagree.
     pub age_ms: fn(u64) -> u64,
     /// Whether the kernel sends TCP keepalive probes to idle clients.
     pub keepalive: bool,
@@ -186,9 +192,11 @@ pub struct Limits {
     pub node_name: String,
     /// The virtual hosts for which the firehose is on.
     pub traces: Traces,
-    /// Whether the node publishes events.
+    /// Whether the node publishes events, such as `connection.created`, to RabbitMQ's event
+    /// exchange.
     pub has_events: bool,
-    /// The settings that only the port's protocol knows.
+    /// The settings that are specific to the port's protocol, in a type that only that protocol
+    /// knows.
     pub protocol: Option<Arc<dyn Any + Send + Sync>>,
     /// For tests: a connection panics if connection.update-secret has this secret.
     pub panics_on: Option<String>,

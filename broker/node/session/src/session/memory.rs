@@ -1,4 +1,10 @@
 //! Counts what the node holds for one session, and enforces the limits of `limits.rs`.
+//!
+//! A *budget* is a node-wide limit for one kind of memory, and a connection's *share* is what it
+//! may use while the budget runs low. A delivery is *untaken* while the protocol keeps it outside
+//! the output, because the client is not ready for it. The *protocol* is the code that translates
+//! between the client's wire protocol and the session. A *turn* is one pass in which a session
+//! handles what is waiting for it, such as the bytes of one socket read.
 
 use warren_directory::budget::HeldMemory;
 
@@ -11,15 +17,16 @@ use super::{End, Limits, OutputBacklog, Phase, Reason, Refusal, Session};
 /// The bytes of a client's input that its protocol keeps.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Buffered {
-    /// In partly received messages.
+    /// The bytes in partly received messages.
     pub unfinished: usize,
-    /// In frames of channels that wait for an answer.
+    /// The bytes in frames that are held back, because their channel waits for the answer to a
+    /// request.
     pub held: usize,
-    /// In what the client has opened within its channels, such as links.
+    /// The bytes for what the client has opened within its channels, such as AMQP 1.0 links.
     pub declared: usize,
 }
 
-/// A session's parts of the node's budgets.
+/// What a session uses of each of the node's memory budgets.
 pub(super) struct Memory {
     /// The session's part of [`Limits::buffers`].
     pub(super) buffers: HeldMemory,
@@ -43,7 +50,8 @@ pub(super) struct Memory {
     declared_in_protocol: usize,
     /// The memory of channels, consumers and unsettled deliveries after the last turn.
     opened_bytes: usize,
-    /// The size of the largest large message that was announced in this turn.
+    /// The largest body size above `LARGE_MESSAGE_BYTES` that the client has announced in this
+    /// turn, if any.
     large_message: Option<usize>,
 }
 
@@ -80,7 +88,8 @@ impl Session {
         Ok(())
     }
 
-    /// Notes the size of a large body, for which the turn's end reserves room.
+    /// Records the size of a message's body if it is large, so that room for it is reserved at the
+    /// end of the turn.
     #[inline]
     pub(crate) fn expect_body(&mut self, size: u64) {
         if size > LARGE_MESSAGE_BYTES {
@@ -102,7 +111,7 @@ impl Session {
         self.memory.untaken >= self.backlog().max
     }
 
-    /// Updates the session's parts of the node's budgets at the end of a turn. Closes the
+    /// Updates what the session uses of the node's memory budgets, at the end of a turn. Closes the
     /// connection if it holds too much, and slowing it down would not help.
     pub(super) fn count_memory(&mut self, buffered: Buffered) {
         self.count_unread();
@@ -116,8 +125,9 @@ impl Session {
         }
     }
 
-    /// Updates the counts of buffered input and of publishes in flight. Refuses if the session is
-    /// over its limit, mostly with memory that only further input can free.
+    /// Updates the session's counts of buffered input and of publishes in flight. Refuses if the
+    /// session is over its limit, and most of its memory is in partly received messages and open
+    /// transactions, which only further input can free.
     fn count_buffers(&mut self, buffered: Buffered) -> Result<(), Refusal> {
         let memory = &mut self.memory;
         let unapplied = self.queues.unapplied_bytes();
@@ -149,8 +159,8 @@ impl Session {
         Ok(())
     }
 
-    /// Updates the session's part of [`Limits::declared`]. Refuses if its channels, consumers and
-    /// unsettled deliveries have grown beyond its share.
+    /// Updates what the session uses of the memory budget [`Limits::declared`]. Refuses if its
+    /// channels, consumers and unsettled deliveries have grown beyond its share of that budget.
     pub(super) fn count_declared(&mut self) -> Result<(), Refusal> {
         let memory = &mut self.memory;
         let channels = self.ledgers.by_number.len() * CHANNEL_BYTES + self.ledgers.unsettled_bytes;
@@ -229,7 +239,8 @@ impl Session {
         self.io.output.len() + self.memory.untaken
     }
 
-    /// How much waits for the client, with the limits that decide whether it gets more deliveries.
+    /// How many bytes wait for the client to read them, with the limits that decide whether it gets
+    /// more deliveries.
     pub(super) fn backlog(&self) -> OutputBacklog {
         OutputBacklog {
             is_paused: self.is_lapsed(),

@@ -1,5 +1,8 @@
-//! A client of a vhost that moves in from another broker is relayed to that broker, or waits for
-//! the switch to end.
+//! Opening a virtual host that is being migrated from another broker.
+//!
+//! While the old broker still has the virtual host, a client is *relayed*: this node logs it in
+//! there (*dialing*), and passes its bytes on. During the *switch*, in which this cluster takes the
+//! virtual host over, new clients wait.
 
 use bytes::Bytes;
 use warren_machines::auth::Rights;
@@ -8,7 +11,8 @@ use warren_machines::metadata::migration::{COPIER, Stage};
 
 use super::{Phase, Reason, Refusal, Session};
 
-/// How long a client may wait for the switch: twice the default for a migration's longest pause.
+/// How long a client may wait for a migrating vhost to be switched to this cluster: twice the
+/// default for a migration's longest pause.
 const WAIT_MS_MAX: u64 = 60_000;
 
 /// Whether a vhost's migration lets a session open the vhost on this cluster now.
@@ -31,8 +35,8 @@ fn stricter_limit<T: Ord + Default>(one: T, other: T) -> T {
 }
 
 impl Session {
-    /// The `channel_max` and `frame_max` to offer. The client has not named its vhost yet, so every
-    /// broker that it may be relayed to must accept them.
+    /// The `channel_max` and `frame_max` to offer to a client. The client has not named its vhost
+    /// yet, so every broker that it may be relayed to during a migration must accept these values.
     pub(super) fn offered_limits(&mut self) -> (u16, u32) {
         let mut channel_max = self.limits.channel_max;
         let mut frame_max = self.limits.frame_max;
@@ -97,14 +101,17 @@ impl Session {
         self.login.password.clone()
     }
 
-    /// Ends [`Phase::Dialing`] with the result of the shell's login to the old broker.
+    /// Ends [`Phase::Dialing`] with the result of logging the client in to the broker that its
+    /// vhost is migrated from. The client is then relayed there, waits for the switch, or is
+    /// refused.
     pub fn on_dialed(&mut self, result: Result<(), Refusal>) {
         let stage = self.catalog().stage(&self.vhost);
         if self.phase != Phase::Dialing {
             return;
         }
 
-        // The client must not learn of the lock: many give up for good when they are refused.
+        // The client must not learn that the vhost is locked for the switch: many clients give up
+        // for good when they are refused.
         if stage.is_locked() || (result.is_err() && !stage.is_relayed()) {
             self.phase = Phase::Switching;
             return;

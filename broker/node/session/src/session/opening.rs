@@ -1,4 +1,10 @@
 //! The start of a session: who may log in, open a virtual host, and open a channel in it.
+//!
+//! A *backend* is a source of logins and permissions, such as an LDAP server. A *principal* is an
+//! authenticated user with its rights, and its *account* is its entry in the broker's user table,
+//! if it has one. A client is *relayed* if its bytes are passed on to another broker, from which
+//! its virtual host is being migrated. The *shell* is the code that runs a session and does its IO.
+//! The *protocol* is the code that translates between the client's wire protocol and the session.
 
 use std::sync::Arc;
 
@@ -27,7 +33,8 @@ const LOGGED_NAME_MAX: usize = 255;
 const TOKEN_PREFIX: &str = "eyJ";
 /// The shortest header and signature of a JSON Web Token have this many characters.
 const TOKEN_LEN_MIN: usize = 64;
-/// The cost of opening a channel, in steps of a turn's work.
+/// The estimated processor time for opening a channel, in the steps that `Session::add_work`
+/// counts.
 const CHANNEL_OPEN_STEPS: usize = 200;
 
 /// What the session knows of its client's login.
@@ -38,19 +45,22 @@ pub(super) struct Login {
     pub(super) client_properties: PackedTable,
     /// The login that the backends are checking.
     attempt: Option<LoginAttempt>,
-    /// The password is kept until the vhost is open, because the client may have to be relayed.
+    /// The client's password. It is kept until the vhost is open, because the client may have to be
+    /// logged in to another broker that still has the vhost.
     pub(super) password: Option<Bytes>,
     /// The user's [`password_epoch`](warren_machines::metadata::User) at the login.
     pub(super) password_epoch: u64,
     /// The SASL mechanism of the login; empty until it has succeeded.
     pub(super) mechanism: &'static str,
-    /// The answer to [`Session::open`], if the socket was accepted only to give it.
+    /// The refusal with which [`Session::open`] will fail, if the socket was accepted only to tell
+    /// the client of it.
     refusal: Option<Refusal>,
     /// The protocol has ended the session with [`End::AnswerLate`], and has not answered yet.
     pub(super) is_answered_late: bool,
-    /// The client is part of the broker, and has no socket.
+    /// Whether the client is part of the broker, such as a shovel, and has no socket.
     pub(super) is_internal: bool,
-    /// When the session has to end, on the wall clock. `None` also once it is ending or relayed.
+    /// When the client's token expires, in milliseconds since 1970. `None` if the login does not
+    /// expire, and once the session is ending or relayed.
     pub(super) expires_ms: Option<u64>,
 }
 
@@ -61,12 +71,12 @@ struct LoginAttempt {
     mechanism: Mechanism,
 }
 
-/// What the broker says of itself to a new client.
+/// What the broker tells a new client about itself, before the login.
 pub struct Greeting {
     /// The ways in which this client can log in.
     pub mechanisms: Vec<Mechanism>,
     pub cluster_name: String,
-    /// Whether the client has come with TLS.
+    /// Whether the client has connected with TLS.
     pub is_encrypted: bool,
     /// The server properties. Client libraries enable features by product and version, so those
     /// two name the RabbitMQ release that the broker is compatible with.
@@ -236,7 +246,7 @@ impl Session {
         !self.login.mechanism.is_empty()
     }
 
-    /// Logs the client in. [`Event::LoggedIn`] or [`Event::LoginRefused`] follows.
+    /// Starts the client's login. [`Event::LoggedIn`] or [`Event::LoginRefused`] follows.
     ///
     /// If `identity` is an error, or its mechanism was not offered, the session logs the reason and
     /// ends with [`End::Refuse`] instead.
@@ -275,8 +285,9 @@ impl Session {
         Some(user.to_owned())
     }
 
-    /// Checks a login: at once if the user table can accept it without a wait, otherwise through
-    /// the shell. `password` is `None` if a certificate has proved the name.
+    /// Checks a login. If the broker's user table can accept it without a wait, the login ends
+    /// here. Otherwise the shell is asked to run it through the backends. `password` is `None` if a
+    /// certificate has proved the name.
     fn check_login(&mut self, mechanism: Mechanism, user: String, password: Option<Bytes>) {
         self.login.password.clone_from(&password);
         self.login.attempt = Some(LoginAttempt {
@@ -294,7 +305,8 @@ impl Session {
         }
     }
 
-    /// Adds what the backends may need to know of this client to a user name and a password.
+    /// Builds the credentials for the login backends: the user name and password, plus the client's
+    /// address and, if it has a client id, that id and its virtual host.
     pub(super) fn credentials(&self, user: String, password: Option<Password>) -> Credentials {
         let device = self.permissions.device.as_deref();
         Credentials {
@@ -361,7 +373,8 @@ impl Session {
         });
     }
 
-    /// Makes the session act for this principal, and forgets all that the previous one was allowed.
+    /// Makes the session act for this authenticated user, and clears the permissions and routes
+    /// that were cached for the previous one.
     pub(super) fn set_principal(&mut self, principal: Arc<Principal>) {
         self.user = if principal.is_local() {
             principal.name.clone()
@@ -377,8 +390,8 @@ impl Session {
         self.routes.trim(0);
     }
 
-    /// The name under which the session counts for a user's limits. It is empty for users who are
-    /// not in the user table.
+    /// The user name under which the session counts towards per-user connection and channel limits.
+    /// It is empty for users who are not in the broker's user table.
     pub(super) fn account_name(&self) -> UserName {
         if self.principal.is_local() {
             self.principal.name.clone()
@@ -408,8 +421,8 @@ impl Session {
         self.events.push_back(Event::LoginRefused(refusal));
     }
 
-    /// Replaces the login and the tuning for a client within the broker, which has checked the user
-    /// itself.
+    /// Makes the session act for `principal` without a login or tuning. This is for a client within
+    /// the broker, such as the HTTP API, which has authenticated the user itself.
     pub(crate) fn act_for(&mut self, principal: Arc<Principal>) {
         self.login.is_internal = true;
         self.queues.speculates = false;
@@ -443,8 +456,9 @@ impl Session {
         }
     }
 
-    /// Opens the virtual host, or begins to wait: for its migration, for the user's backend, or for
-    /// the other nodes' connection counts. After the first two waits it is called again.
+    /// Opens the virtual host, or begins to wait: for the virtual host's migration, for the user's
+    /// backend, or for the other nodes' connection counts. After either of the first two waits,
+    /// this function is called again.
     pub(super) fn try_open(&mut self, vhost: &str) {
         let entered = match self.check_migration(vhost) {
             Ok(VhostEntry::Deferred) => return,
@@ -505,7 +519,9 @@ impl Session {
         self.permissions.is_current = false;
 
         let result = self.allow(Question::Vhost(self.endpoints.peer.ip()));
-        // An undecided check is repeated with the name, and an open session keeps it to its end.
+        // After a refusal, the virtual host's name is cleared again, with two exceptions: a check
+        // that waits for the backend is repeated with the name, and an open session keeps it to its
+        // end.
         if let Err(refusal) = &result
             && refusal.reason != Reason::Undecided
             && self.phase != Phase::Running
@@ -552,15 +568,16 @@ impl Session {
         Ok(channel)
     }
 
-    /// Updates the node's count of this connection's channels.
+    /// Updates the number of this connection's channels in the node's counts, against which channel
+    /// limits are checked.
     pub(super) fn count_channels(&mut self) {
         if let Some(counted) = &mut self.counted {
             counted.set_channels(self.ledgers.by_number.len());
         }
     }
 
-    /// Finishes opening the connection (`None`) or a channel, now that the other nodes have sent
-    /// their counts.
+    /// Finishes opening the connection (if `channel` is `None`) or a channel: checks the limits,
+    /// now that the other nodes have sent their connection and channel counts.
     pub(super) fn on_other_counts(&mut self, channel: Option<ChannelId>, others: LimitUsage) {
         let Some(counted) = &self.counted else {
             return;

@@ -1,4 +1,8 @@
 //! Requests that wait for answers of queues or the metadata group.
+//!
+//! An *operation* is the state of such a waiting request, and a channel has at most one. A *step*
+//! runs the request until it has to wait, is answered or is refused. The *metadata group* is the
+//! Raft group that stores exchanges, queues and bindings.
 
 use std::sync::Arc;
 
@@ -16,7 +20,8 @@ use super::{Answer, Effect, Event, Reason, Refusal, Session, precondition};
 /// What a request waits for.
 #[derive(Debug)]
 pub(super) enum Operation {
-    /// Waits for the user's backend.
+    /// Waits for the user's backend to check a permission, or for the node's lease on the metadata.
+    /// The request is then repeated.
     Permission(Box<Retry>),
     /// Waits until all nodes know of the queue that the request has found, and then repeats the
     /// request.
@@ -33,27 +38,30 @@ pub(super) enum Operation {
     Declare,
     /// Waits until the metadata group has removed the queue, which had this many messages.
     Remove { messages: u64 },
-    /// Waits until the metadata group has changed an exchange or a binding.
+    /// Waits until the metadata group has applied a change whose answer has no data, such as to an
+    /// exchange or a binding.
     Change,
-    /// Waits until the metadata group has added a binding to an exchange with a history.
+    /// Waits until the metadata group has added a binding to an `x-recent-history` exchange.
     /// `CopyHistory` follows.
     Bind(Box<History>),
-    /// Copies the exchange's last messages to the new target.
+    /// Copies the last messages of an `x-recent-history` exchange to the destination of its new
+    /// binding.
     CopyHistory(Box<History>),
     /// Waits for the user's channel counts on the other nodes.
     OpenChannel,
-    /// Waits until another node has said whether the requester with this reply-to name still
-    /// exists.
+    /// Waits until another node has said whether the client with this direct reply-to name still
+    /// consumes replies.
     FindRequester { name: QueueName, until_ms: u64 },
 }
 
 /// What a queue was asked to do.
 #[derive(Debug)]
 pub(super) enum QueueRequest {
-    /// Report its message and consumer counts. A declaration that has asked is repeated if the
-    /// queue turns out to be deleted.
+    /// Report its message and consumer counts. If they are for a declaration, it is kept here, and
+    /// is repeated if the queue turns out to be deleted.
     Count(Option<Box<DeclareQueue>>),
-    /// Shut down, which it may refuse. [`Operation::Remove`] then removes it from the metadata.
+    /// Shut down, which the queue may refuse. [`Operation::Remove`] then removes it from the
+    /// metadata.
     Delete { is_conditional: bool },
     /// Drop its ready messages.
     Purge,
@@ -82,7 +90,7 @@ pub(super) type Step = Result<Progress, Refusal>;
 pub(super) const DONE: Step = Ok(Progress::Done(Answer::Done));
 
 impl Operation {
-    /// The step with which a request begins or continues to wait for this.
+    /// Returns the step result that makes a request wait, with this operation as its state.
     pub(super) fn wait(self) -> Step {
         Ok(Progress::Pending(self))
     }
@@ -280,8 +288,8 @@ impl Session {
             }
             (QueueNotice::Ended(..), _) => Err(self.no_queue(&queue.name)),
 
-            // A crashed queue stays down until an operator resumes it. Only its log could decide a
-            // condition.
+            // A crashed queue stays down until an operator resumes it. Whether it is empty or
+            // unused could only be decided from its log.
             (QueueNotice::Crashed(..), QueueRequest::Delete { is_conditional }) => {
                 if is_conditional {
                     return precondition(format!(
@@ -300,8 +308,9 @@ impl Session {
             // The queue has no leader. It exists in the metadata, so a declaration succeeds. Only
             // its counts are unknown.
             (_, QueueRequest::Count(Some(_))) => self.answer_with_queue(queue, 0, 0),
-            // A client that only asks for the counts may act on them, as a shovel does that ends
-            // with its queue's backlog. So it must not get zeros.
+            // A client that only asks for the counts may act on them: a shovel, for example, may
+            // stop after as many messages as its queue has now. So such a client must not get
+            // zeros.
             (_, QueueRequest::Count(None)) => no_leader("count messages"),
             (_, QueueRequest::Get { .. }) => no_leader("get a message"),
             (_, QueueRequest::Purge) => no_leader("purge"),

@@ -1,9 +1,9 @@
-//! How many messages a publisher with credit may send.
+//! Computes how many messages a publisher with credit, such as an AMQP 1.0 link, may send.
 //!
-//! At its limits on unapplied commands, a whole connection is no longer read. So a publisher's
-//! queue may only fill half of the room that the session's other queues leave, and a queue that
-//! takes nothing stops only its own publishers. Credit counts messages, so this relies on the next
-//! messages being no larger than the last ones.
+//! The node stops reading a whole connection when its queues have too many commands that they have
+//! not applied yet. To avoid that, one publisher's queue may only fill half of the room that the
+//! session's other queues leave. So a queue that takes nothing stops only its own publishers.
+//! Credit counts messages, so this relies on the next messages being no larger than the last ones.
 
 use warren_cluster::GroupId;
 
@@ -11,19 +11,23 @@ use super::Session;
 use super::publish::Targets;
 use super::queues::Unapplied;
 
-/// What a publisher with credit has sent lately.
+/// Estimates of what a publisher with credit has sent lately, from which its next credit is
+/// computed.
 #[derive(Debug, Default)]
 pub struct Outflow {
-    /// The group id of its queue with the most unapplied bytes.
+    /// The group id of the publisher's target queue that has the most bytes still to apply.
     slowest: Option<GroupId>,
-    /// The largest size of a message. It is halved with each grant of credit.
+    /// The size in bytes of the publisher's largest recent message. It is halved with each grant of
+    /// credit.
     size: usize,
-    /// The highest number of queues for one message. It is halved with each grant of credit.
+    /// The highest number of queues that one recent message went to. It is halved with each grant
+    /// of credit.
     copies: usize,
 }
 
 impl Outflow {
-    /// `queue` is the group id of the publisher's queue, if that is known before the first message.
+    /// Starts with no messages sent. `queue` is the group id of the publisher's queue, if that is
+    /// known before the first message.
     pub fn new(queue: Option<GroupId>) -> Self {
         Self {
             slowest: queue,
@@ -44,14 +48,15 @@ impl Outflow {
         }
     }
 
-    /// Records that the publisher has got new credit.
+    /// Records that the publisher has got new credit: halves the estimates, so that old messages
+    /// count less.
     pub fn on_granted(&mut self) {
         self.size = self.size.div_ceil(2);
         self.copies = self.copies.div_ceil(2);
     }
 
-    /// The number of further messages that have room. At least 1 once the queue has applied
-    /// everything.
+    /// How many more messages the publisher may send within its share of the session's limits on
+    /// unapplied commands. At least 1 once its queue has applied everything.
     pub fn room(&self, session: &Session) -> usize {
         let queues = &session.queues;
         let limits = &session.limits;

@@ -29,12 +29,12 @@ use super::{DONE, NO_CONSUMER, Operation, Session, Step};
 /// The allowance of a consumer whose channel has no limit yet.
 const UNLIMITED: u32 = u32::MAX;
 
-/// One consumer's share of the limit.
+/// One consumer's share of the channel-wide prefetch limit.
 #[derive(Debug, Default)]
 struct Share {
     /// Group id of the consumer's queue.
     group: GroupId,
-    /// The last allowance that was sent to the queue.
+    /// The limit on the consumer's unsettled messages that was last sent to its queue.
     allowance: u32,
     /// Until the queue has confirmed `allowance`: the highest of the earlier allowances, which may
     /// still be in force.
@@ -57,9 +57,10 @@ impl Share {
             .max(self.unacked)
     }
 
-    /// The allowance that the consumer could use. Beyond the fair share it at most doubles, since
-    /// most consumers need little. An allowance that is not confirmed yet has had no chance to be
-    /// used.
+    /// How large an allowance (share of the channel's prefetch limit) the consumer could use. With
+    /// a backlog, that is twice its allowance or its fair share, whichever is more: most consumers
+    /// need little, so shares grow in steps. An allowance that the queue has not confirmed yet is
+    /// kept, because it has had no chance to be used.
     fn demand(&self, fair_share: u32) -> u32 {
         if self.has_backlog {
             self.allowance.saturating_mul(2).max(fair_share)
@@ -75,7 +76,7 @@ impl Share {
 #[derive(Debug, Default)]
 pub(super) struct SharedPrefetch {
     limit: u16,
-    /// By consumer id; empty without a limit.
+    /// Each consumer's share of the limit, by consumer id; empty without a limit.
     shares: BTreeMap<u32, Share>,
     /// Number of unsettled messages from consumers that have ended. They count towards the limit.
     unacked_of_ended: u32,
@@ -87,7 +88,7 @@ pub(super) struct SharedPrefetch {
 
 impl Session {
     /// Sets the prefetch limit for all consumers of a channel together; 0 removes it. The request
-    /// waits until no queue enforces a higher allowance any more.
+    /// waits until every queue has lowered its consumer's share as needed.
     pub(super) fn share_prefetch(&mut self, channel: ChannelId, limit: u16) -> Step {
         let ledger = self.ledgers.expect_mut(channel);
         // Setting the limit may visit every consumer and every unsettled delivery.
@@ -106,7 +107,8 @@ impl Session {
         self.add_work(steps);
 
         if limit > 0 {
-            // A share only moves to another queue once its own has applied everything.
+            // A consumer's share only moves to another consumer once the first one's queue has
+            // applied everything, so acknowledgements must not be delayed.
             self.queues.await_settlements(self.now_ms);
         }
         self.rebalance_prefetch(channel);
@@ -176,7 +178,8 @@ impl SharedPrefetch {
         Vec::new()
     }
 
-    /// Adds a new consumer and returns its first allowance. The channel must have a limit.
+    /// Adds a new consumer, and returns its first share of the channel's prefetch limit. The
+    /// channel must have a limit.
     pub(super) fn add_consumer(&mut self, id: u32, group: GroupId) -> u32 {
         assert!(self.limit > 0, "only a channel with a limit has shares");
         let allowance = if self.shares.is_empty() {
@@ -228,7 +231,8 @@ impl SharedPrefetch {
         }
     }
 
-    /// Records that the consumer's queue has more messages for it than its allowance permits.
+    /// Records that the consumer's queue has more messages for it than its share of the prefetch
+    /// limit permits.
     pub(super) fn on_backlog(&mut self, id: u32) {
         if let Some(share) = self.shares.get_mut(&id) {
             share.has_backlog = true;
@@ -236,8 +240,8 @@ impl SharedPrefetch {
         }
     }
 
-    /// Records that the consumer's queue has applied the latest allowance, or did not answer in
-    /// time.
+    /// Records that the consumer's queue has applied the consumer's latest share of the prefetch
+    /// limit, or did not answer in time.
     pub(super) fn on_applied(&mut self, id: u32) {
         if let Some(share) = self.shares.get_mut(&id) {
             share.replaced = None;
@@ -245,7 +249,8 @@ impl SharedPrefetch {
         }
     }
 
-    /// Whether some queue may still enforce a higher allowance than the one last sent to it.
+    /// Whether some queue may still enforce a higher share of the prefetch limit than the one last
+    /// sent to it.
     pub(super) fn is_lowering(&self) -> bool {
         self.shares
             .values()
@@ -267,8 +272,8 @@ impl SharedPrefetch {
         u32::from(self.limit).saturating_sub(self.unacked_of_ended)
     }
 
-    /// Divides the limit again, and returns the id and the new allowance of each consumer that gets
-    /// one.
+    /// Divides the channel's prefetch limit among its consumers again. Returns the id and the
+    /// allowance of each consumer whose queue has to be sent a new one.
     ///
     /// `is_idle` says whether a queue has applied everything that this session sent to it. If such
     /// a queue does not use up an allowance, it has no more messages for the consumer.
@@ -309,8 +314,8 @@ impl SharedPrefetch {
             let allowance = plan.target.min(plan.useful_max).min(available);
             unreserved -= allowance.saturating_sub(share.reserved());
 
-            // A queue reports a backlog once for each allowance, so one that has run dry needs a
-            // new one too.
+            // A queue reports a backlog only once for each allowance. So a consumer whose backlog
+            // has ended needs its allowance sent again, even if that is unchanged.
             if allowance != share.allowance || plan.has_run_dry {
                 share.replaced = share.replaced.max(Some(share.allowance));
                 share.allowance = allowance;
@@ -327,7 +332,7 @@ impl SharedPrefetch {
 /// The number of passes over all consumers in which the limit is divided.
 const PASSES: usize = 5;
 
-/// One consumer while the limit is divided.
+/// One consumer's demands and result while the channel's prefetch limit is divided.
 struct SharePlan<'a> {
     id: u32,
     share: &'a mut Share,
@@ -335,8 +340,8 @@ struct SharePlan<'a> {
     demands: [u32; PASSES],
     /// What the passes have given to the consumer so far.
     target: u32,
-    /// The highest allowance that the consumer has a use for. Unsettled messages beyond that only
-    /// keep room from others.
+    /// The highest allowance that the consumer has a use for. If it has more unsettled messages
+    /// than that, they only keep that part of the limit from other consumers.
     useful_max: u32,
     /// The consumer's backlog has just ended.
     has_run_dry: bool,

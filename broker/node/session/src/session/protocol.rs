@@ -1,4 +1,7 @@
-//! What a protocol implements, and how a shell drives a protocol with its session.
+//! What a protocol implements, and how a shell drives a protocol with its session. The *protocol*
+//! is the code that translates between the client's wire protocol and the session. The *shell* is
+//! the code that runs a session and does its IO. *Effects* are the actions with IO that the session
+//! asks its shell for.
 //!
 //! The handling of everything that is waiting for a client at one time is a *turn*:
 //!
@@ -14,14 +17,14 @@ use super::events::Event;
 use super::memory::Buffered;
 use super::{BatchSender, Session};
 
-/// What operators call a protocol.
+/// The names under which a protocol is shown to operators.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Name {
-    /// In metrics: `amqp091`.
+    /// The name in metrics, such as `amqp091`.
     pub label: &'static str,
-    /// In the HTTP API: `AMQP 0-9-1`.
+    /// The name in the HTTP API, such as `AMQP 0-9-1`.
     pub title: &'static str,
-    /// In `list_connections`, as an Erlang term: `{0,9,1}`.
+    /// The version in `list_connections`, as an Erlang term such as `{0,9,1}`.
     pub version: &'static str,
 }
 
@@ -36,23 +39,23 @@ pub trait Protocol: std::any::Any {
     /// The client's session, to make requests or to write output.
     fn session_mut(&mut self) -> &mut Session;
 
-    /// Performs the client's frames by calling [`read_frames`](super::read_frames), which leaves
-    /// those in `input` that have to wait.
+    /// Executes the client's frames by calling [`read_frames`](super::read_frames). Frames that
+    /// have to wait stay in `input`.
     fn on_input(&mut self, input: &mut BytesMut);
 
     /// Tells the client of an event, by writing to [`Session::output_mut`].
     fn on_event(&mut self, event: Event);
 
-    /// Does what the protocol has put off until the turn's end, such as performing held frames
-    /// while [`Session::may_work`].
+    /// Does what the protocol has put off until the current input and events were handled, such as
+    /// executing frames that it has held back, for as long as [`Session::may_work`] allows.
     fn finish_work(&mut self);
 
     /// Whether [`Protocol::finish_work`] has more to do at once.
     fn has_work(&self) -> bool;
 
     /// Whether the protocol has begun something, such as a request, that later frames must not
-    /// overtake. The session leaves those in the input and stops reading the socket until this
-    /// returns false.
+    /// overtake. The session leaves those frames in the input and stops reading the socket until
+    /// this returns false.
     ///
     /// A protocol with many channels is never busy. It holds the frames of a waiting channel
     /// itself, so that the other channels can go on.
@@ -60,9 +63,9 @@ pub trait Protocol: std::any::Any {
         false
     }
 
-    /// Whether a client that has logged in still waits for the cluster to complete its start. A
-    /// listener admits a limited number of such clients at a time, and leaves further ones in its
-    /// backlog.
+    /// Whether a client that has logged in still waits for the cluster before its connection is
+    /// ready. A listener admits a limited number of such clients at a time, and leaves further ones
+    /// in its backlog.
     fn is_connecting(&self) -> bool {
         false
     }
@@ -77,7 +80,8 @@ pub trait Protocol: std::any::Any {
         false
     }
 
-    /// After how many milliseconds the protocol needs a turn even if nothing happens.
+    /// After how many milliseconds the protocol has to be run again even if nothing happens; `None`
+    /// if it need not.
     fn poll_ms(&self) -> Option<u64>;
 
     /// How much of the client's input the protocol keeps, for the node's memory budgets.
@@ -108,7 +112,8 @@ impl Offer {
     pub const HEADER_LEN: usize = 8;
 
     /// Returns the index in `offers` of the protocol that a client speaks, or `None` while its
-    /// `input` is too short to tell. The port's first protocol answers a header that none knows.
+    /// `input` is too short to tell. If no protocol knows the header, the port's first protocol is
+    /// chosen to answer it.
     pub fn choose(offers: &[Self], input: &[u8]) -> Option<usize> {
         let header = input.get(..Self::HEADER_LEN)?;
         let index = offers.iter().position(|offer| offer.accepts(header));
@@ -122,11 +127,12 @@ impl Offer {
     }
 }
 
-/// The methods with which a shell runs a protocol and its session. Whatever events the session
-/// produces in one of them, the protocol has had them when it returns.
+/// The methods with which a shell runs a protocol and its session. Before each method returns, it
+/// passes all events that the session has produced to the protocol.
 pub trait Drive: Protocol {
-    /// Begins a turn, or continues it with the current time and metadata. First ends a login that
-    /// has expired, and whatever the user may no longer hold.
+    /// Prepares the session to handle input and events, with the current time and metadata. It may
+    /// be called again within a turn. Closes the connection if its login has expired, and otherwise
+    /// checks the user's permissions again if that is due.
     fn begin(&mut self, now_ms: u64) {
         self.session_mut().begin_turn(now_ms);
         if self.session().has_expired() {
@@ -143,7 +149,7 @@ pub trait Drive: Protocol {
         dispatch_events(self);
     }
 
-    /// Has the protocol perform the frames in `input`, of which `new_bytes` were just read from the
+    /// Has the protocol execute the frames in `input`, of which `new_bytes` were just read from the
     /// socket.
     fn receive(&mut self, input: &mut BytesMut, new_bytes: usize) {
         self.session_mut().on_received(new_bytes);
@@ -158,7 +164,8 @@ pub trait Drive: Protocol {
         }
     }
 
-    /// Ends a turn: sends its batches to the queues, and enforces the limits on memory.
+    /// Finishes the handling of the current input and events: lets the protocol complete its work,
+    /// sends the session's batches to the queues, and enforces the limits on memory.
     fn end_turn(&mut self, sender: &mut impl BatchSender) {
         loop {
             self.finish_work();
@@ -189,8 +196,8 @@ pub trait Drive: Protocol {
         self.act(|session| session.flush(sender));
     }
 
-    /// Whether the last turn has left work that can be done now. If so, the shell calls
-    /// [`Drive::receive`] again after other clients' turns.
+    /// Whether the session has left work that can be done now. If so, the shell calls
+    /// [`Drive::receive`] again after it has served other clients.
     fn has_unfinished_work(&self) -> bool {
         let can_protocol_work = self.has_work() && !self.session().is_amid_step();
         can_protocol_work || self.session().can_continue_input()
@@ -248,7 +255,8 @@ fn dispatch_events<P: Protocol + ?Sized>(protocol: &mut P) -> usize {
     let session = protocol.session_mut();
     session.permissions.grants.end_step();
 
-    // Whatever ends the protocol's wait is followed by this function, so no frame is forgotten.
+    // The protocol may have stopped being busy. This function runs after everything that can cause
+    // that, so checking here ensures that no waiting frame is forgotten.
     if session.io.next_frame.awaits_protocol && !protocol.is_busy() {
         protocol.session_mut().io.next_frame.awaits_protocol = false;
     }

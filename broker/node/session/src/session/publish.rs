@@ -1,4 +1,9 @@
 //! Publishing: finds a message's queues and sends it to them.
+//!
+//! A *group id* identifies a queue in the cluster. A *hidden queue* is one that the broker uses for
+//! itself, and that clients cannot see. A delayed exchange and an `x-recent-history` exchange each
+//! keep their messages in one. A *requester* is a client that waits for direct replies (RabbitMQ's
+//! direct reply-to).
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -29,9 +34,10 @@ pub struct Message<'a> {
     pub routing_key: Cow<'a, str>,
     pub head: Head,
     pub body: Cow<'a, [Bytes]>,
-    /// The protocol tells the publisher if the message has no queue.
+    /// Whether the protocol tells the publisher if the message has no queue.
     pub is_mandatory: bool,
-    /// The message gets no sequence number and no confirm, even in confirm mode.
+    /// Whether the publisher wants no confirm. The message then gets no sequence number, even in
+    /// confirm mode.
     pub is_settled: bool,
 }
 
@@ -72,8 +78,8 @@ impl Message<'_> {
         self.with_content(self.head.clone(), self.body.to_vec())
     }
 
-    /// Copies a routed message out of the read buffer, which slices would keep in memory as a
-    /// whole.
+    /// Copies a routed message out of the socket's read buffer. Slices of that buffer would keep
+    /// all of it in memory.
     pub(super) fn detach(&self) -> Message<'static> {
         self.with_content(self.head.detach(), vec![self.body.concat().into()])
     }
@@ -96,18 +102,20 @@ impl Message<'_> {
 pub(crate) struct Targets {
     /// Group ids of the queues that the message is routed to.
     pub(crate) groups: Arc<[GroupId]>,
-    /// Whether a queue other than an exchange's history gets the message, at once or after a delay.
+    /// Whether any queue gets the message, at once or after a delay. The history queue of an
+    /// `x-recent-history` exchange does not count.
     pub(super) is_routed: bool,
-    /// The message's TTL in each hidden queue of an exchange, after the queue's group id. A delayed
-    /// exchange's queue keeps the message until it is due; an exchange's history queue keeps it
-    /// without a time limit.
+    /// Pairs of a group id and the message's TTL there, for the target queues that belong to
+    /// exchanges. A delayed exchange's queue keeps the message until it is due; the queue of an
+    /// `x-recent-history` exchange keeps it without a time limit.
     hidden_ttls: Vec<(GroupId, Option<u64>)>,
-    /// The de-duplication keys that exchanges have for some of the queues, after the queue's group
-    /// id. Ascending.
+    /// Pairs of a group id and the message's de-duplication key there, for the queues that were
+    /// reached through a de-duplicating exchange. Ascending by group id.
     deduplication_keys: Vec<(GroupId, DeduplicationKey)>,
     /// The clients that get the message, if it is a direct reply.
     pub(crate) requesters: Vec<Token>,
-    /// The node's bindings may be outdated. The message goes nowhere, and is nacked.
+    /// Whether the route is unknown, because this node's bindings may be outdated. The message then
+    /// goes nowhere, and is nacked.
     pub(crate) is_unknown: bool,
 }
 
@@ -189,8 +197,9 @@ impl Targets {
 }
 
 impl Session {
-    /// Checks, routes and sends a message, or adds it to the open transaction. Returns false if it
-    /// has no route. A publisher with credit passes its `outflow`.
+    /// Checks, routes and sends a message, or adds it to the open transaction. Returns false if the
+    /// message has no route. For a publisher with credit, such as an AMQP 1.0 link, the message is
+    /// recorded in `outflow`.
     ///
     /// # Errors
     ///
@@ -263,8 +272,8 @@ impl Session {
     }
 
     /// Refuses unless the user may publish to this exchange, with this routing key if it is known.
-    /// The exchange must exist and not be internal. For the default exchange, the queue or the
-    /// requester that the key names must exist.
+    /// The exchange must exist and not be internal. For the default exchange, the key must name an
+    /// existing queue, or a client that waits for direct replies.
     pub(super) fn check_target(
         &mut self,
         exchange: &str,
@@ -303,9 +312,9 @@ impl Session {
 
     /// Checks the user's permissions and finds the queues of a message on this channel.
     ///
-    /// A message that is to be confirmed or committed is only routed by current bindings. While the
-    /// node's may be outdated, it waits for them, and after a timeout it goes nowhere and is
-    /// nacked.
+    /// A message that is to be confirmed or committed is only routed by current bindings. While
+    /// this node's bindings may be outdated, the message waits. After a timeout it goes nowhere and
+    /// is nacked.
     pub(crate) fn route_for_channel(
         &mut self,
         channel: ChannelId,
@@ -328,8 +337,9 @@ impl Session {
         }
 
         if let Err(refusal) = self.check_catalog_current() {
-            // A client with an id repeats what has had no answer when its connection ends. No later
-            // message may overtake that, so such a client is refused instead of nacked.
+            // A client with a client id, as in MQTT, repeats its unanswered publishes after it has
+            // reconnected. No later message may overtake those, so such a client is refused instead
+            // of nacked.
             let has_client_id = self.permissions.device.is_some();
             if refusal.reason == Reason::Undecided || has_client_id {
                 return Err(refusal);
@@ -343,9 +353,10 @@ impl Session {
         })
     }
 
-    /// Whether a route is safe even if this node's metadata are outdated: the message names one
-    /// requester or one replicated queue, which answers for itself. A transient queue does not
-    /// learn that it was deleted while its node is cut off.
+    /// Whether a route is safe even if this node's metadata are outdated. That holds if the message
+    /// names, through the default exchange, one receiver of direct replies or one replicated queue,
+    /// which knows itself whether it still exists. A transient queue does not learn that it was
+    /// deleted while its node is cut off.
     fn is_route_independent_of_bindings(
         &mut self,
         message: &Message<'_>,
@@ -361,7 +372,8 @@ impl Session {
         has_one_name && (targets.groups.iter().any(is_replicated) || !targets.requesters.is_empty())
     }
 
-    /// Checks the user's permissions and finds the message's queues, by this turn's metadata.
+    /// Checks the user's permissions and finds the message's queues, by this node's current
+    /// snapshot of the metadata.
     pub(super) fn route(&mut self, message: &Message<'_>) -> Result<Targets, Refusal> {
         let exchange = &*message.exchange;
         self.allow(Question::Exchange(Access::Write, exchange))?;
@@ -417,8 +429,8 @@ impl Session {
         })
     }
 
-    /// Removes the queues that were deleted since a message was routed, which would never confirm
-    /// it.
+    /// Removes from `targets` the queues that were deleted since the message was routed. They would
+    /// never confirm it.
     pub(crate) fn drop_deleted_queues(&mut self, targets: &mut Targets) {
         let catalog = self.catalog();
         let exists = |group: &GroupId| catalog.has_queue(*group);
@@ -535,13 +547,15 @@ impl Session {
                 note: Some(note.clone()),
                 ..Annotations::default()
             };
-            // Protobuf decodes encoded messages that follow each other as one.
+            // Protobuf decodes concatenated encodings as one merged message, so appending is
+            // enough.
             encoded.extend(with_note.encode_to_vec());
         }
         encoded
     }
 
-    /// Sends a routed message to its queues and requesters. Returns whether it has a route.
+    /// Sends a routed message to its queues, and to its requesters if it is a direct reply. Counts
+    /// it for confirms and statistics. Returns whether it has a route.
     ///
     /// The queues confirm the message under `commit_number` if it is part of a transaction, and
     /// under the channel's next sequence number in confirm mode.
@@ -591,8 +605,8 @@ impl Session {
         );
 
         let confirm = commit_number.or(tag).map(|number| (channel, number));
-        // The size of a socket read bounds the bytes that a turn sends to one queue. Copies for
-        // several multiply them.
+        // What a turn sends to one queue is bounded by the size of a socket read. Copies for
+        // several queues multiply that, so they may have to be deferred.
         let is_copied = groups.len() > 1;
         if targets.deduplication_keys.is_empty() {
             self.send_to_queues(publish, targets, confirm, is_copied);

@@ -1,5 +1,11 @@
 //! The queues that a session uses: a [`QueueClient`] for each, which of them have something to
 //! send, and totals over all.
+//!
+//! A *queue client* is the session's state for one queue: it batches commands, and tracks their
+//! answers. A *group id* identifies a queue in the cluster. A command is *unapplied* until the
+//! queue has reported that it has applied it. A *flush* sends the waiting batches to the queues'
+//! leaders. A *resync* asks a leader to repeat deliveries that were lost or skipped. To *settle* a
+//! delivery is to ack, nack or reject it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,8 +30,8 @@ pub trait BatchSender {
     /// tick.
     fn send(&mut self, group: GroupId, batch: Bytes) -> Result<(), NotSent>;
 
-    /// Asks the leader to repeat deliveries or tells it a stream consumer's credit. The request may
-    /// be lost, then the caller repeats it.
+    /// Asks the queue's leader to repeat deliveries, or tells it a stream consumer's credit. The
+    /// request may be lost, in which case the caller repeats it.
     fn resync(&mut self, group: GroupId, request: Resync);
 
     /// The node that the queue's batches go to, if that is known.
@@ -44,7 +50,8 @@ pub trait BatchSender {
     }
 }
 
-/// The output that waits for the client's socket.
+/// How much output waits for the client's socket, with the limits that decide whether the client
+/// gets more deliveries.
 #[derive(Clone, Copy, Debug)]
 pub struct OutputBacklog {
     pub(crate) bytes: usize,
@@ -54,7 +61,8 @@ pub struct OutputBacklog {
     /// The node's memory limit for unread output is used up, so that even a single message must not
     /// exceed `max`.
     pub(crate) is_node_full: bool,
-    /// The user's backend has confirmed no permission for too long, so all deliveries are skipped.
+    /// Whether all deliveries are skipped, because the user's remote backend has not confirmed the
+    /// user's permissions for too long.
     pub(super) is_paused: bool,
 }
 
@@ -102,13 +110,14 @@ impl OutputBacklog {
 /// A queue that has not answered for this long leaves the [`FanoutWindow`].
 const STALLED_MS: u64 = 1_000;
 
-/// Limits the number of queues that work for one session at a time to [`FANOUT_WIDTH`]. The others
-/// wait in line.
+/// Limits the number of queues that have a session's commands in flight at a time to
+/// [`FANOUT_WIDTH`]. The batches for further queues wait in line.
 #[derive(Default)]
 struct FanoutWindow {
     /// The number of queues that are [`WindowState::Inside`].
     len: usize,
-    /// The waiting queues, oldest first. It may still name some that no longer wait.
+    /// The queues that wait for room in the window, oldest first. It may still name some that no
+    /// longer wait.
     line: VecDeque<GroupId>,
 }
 
@@ -190,7 +199,7 @@ struct QueueEntry {
     is_dirty: bool,
     /// This queue client's part of the totals in [`Queues`].
     counts: ClientCounts,
-    /// Whether the queue was sent anything.
+    /// Whether the session has sent any batch to the queue.
     was_sent: bool,
     /// The node that the last batch went to.
     leader: Option<NodeId>,
@@ -208,7 +217,8 @@ impl QueueEntry {
         }
     }
 
-    /// Adds the queue to `dirty`, the list for the next flush, unless it is there already.
+    /// Adds the queue to `dirty`, the list of queues that may have something to send, unless it is
+    /// there already.
     #[inline]
     fn mark_dirty(&mut self, dirty: &mut Vec<GroupId>) {
         if !self.is_dirty {
@@ -241,7 +251,8 @@ impl QueueEntry {
         Ok(())
     }
 
-    /// Sends the waiting reads: requests that the leader may answer without a write.
+    /// Sends the waiting reads: requests, such as for the queue's counts, that the leader may
+    /// answer without a write.
     fn send_reads(&mut self, sender: &mut impl BatchSender) -> Result<(), NotSent> {
         let group = self.client.group();
         self.client.send_reads(|read| {
@@ -252,7 +263,8 @@ impl QueueEntry {
     }
 }
 
-/// The state of a queue client at its last flush, as far as [`Queues`] keeps totals or lists of it.
+/// One queue's contribution to the totals and lists in [`Queues`], as measured when its batches
+/// were last sent.
 #[derive(Clone, Copy, Default)]
 struct ClientCounts {
     unapplied_bytes: usize,
@@ -300,7 +312,7 @@ pub struct Queues {
     /// The client of each queue, by group id. Boxed, because most sessions fill few of the table's
     /// slots.
     entries: FxHashMap<GroupId, Box<QueueEntry>>,
-    /// The queues that the next flush has to look at.
+    /// The queues that may have something to send at the next flush.
     dirty: Vec<GroupId>,
     window: FanoutWindow,
     /// A batch could not be sent because its peer link or mailbox was full.
@@ -312,8 +324,8 @@ pub struct Queues {
     behind: VecDeque<GroupId>,
     /// The queue that was last asked to resend skipped deliveries.
     fetching: Option<GroupId>,
-    /// A delivery was skipped because the node's memory for unread output was used up
-    /// ([`OutputBacklog::is_node_full`]), and it still is.
+    /// Whether a delivery was skipped because the node's memory for unread output was used up
+    /// ([`OutputBacklog::is_node_full`]), and that memory is still used up.
     awaits_node_memory: bool,
     /// Whether classic queues may deliver this session's messages, and deliver to its new
     /// consumers, before the publishes are committed. A failure can then duplicate a message, so
@@ -329,7 +341,8 @@ pub struct Queues {
     needing_tick: usize,
     /// Number of consumers of streams.
     stream_consumers: usize,
-    /// The number of the session's latest broadcast.
+    /// The number that the session gave to its latest broadcast: a large message for several
+    /// queues, whose copies a node can share.
     last_broadcast: u64,
 }
 
@@ -351,8 +364,8 @@ impl Queues {
         Some(self.last_broadcast)
     }
 
-    /// The client of a queue, to send something to the queue. It is created at first use, and the
-    /// next flush looks at it.
+    /// The session's client for a queue, to send something to the queue. The client is created at
+    /// first use, and is marked so that the next flush sends what it has.
     pub fn client(&mut self, group: GroupId) -> &mut QueueClient {
         let entry = self
             .entries
@@ -372,8 +385,8 @@ impl Queues {
         }
     }
 
-    /// Settles a message with its queue, if that still exists. `consumer` is 0 for a message from a
-    /// get. Returns whether the queue will be told, see [`QueueClient::settle`].
+    /// Settles a message with its queue, if the queue still exists. `consumer` is 0 for a message
+    /// from a get. Returns whether the queue will be told, see [`QueueClient::settle`].
     pub(super) fn settle(
         &mut self,
         outcome: Outcome,
@@ -388,8 +401,8 @@ impl Queues {
         }
     }
 
-    /// Settles a message from a channel's ledger with its queue. Returns whether the queue will be
-    /// told.
+    /// Settles one of a channel's unacknowledged deliveries with its queue. Returns whether the
+    /// queue will be told.
     #[inline]
     pub(super) fn settle_unacked(
         &mut self,
@@ -406,7 +419,8 @@ impl Queues {
         )
     }
 
-    /// Has the leaders commit the acknowledgements so far at once, instead of collecting more.
+    /// Has the queues' leaders commit the acknowledgements that were sent so far at once, instead
+    /// of waiting to batch them with more.
     pub(super) fn hurry_settlements(&mut self, now_ms: u64) {
         if self.awaits_settlements {
             return;
@@ -429,13 +443,14 @@ impl Queues {
         self.awaits_settlements = true;
     }
 
-    /// Removes a deleted queue. `out` gets the outcome of everything that waited for it.
+    /// Removes a deleted queue. A notice for each publish and request that waited for the queue is
+    /// added to `out`.
     pub fn remove(&mut self, group: GroupId, out: &mut Vec<QueueNotice>) {
         self.end_client(group, false, out);
     }
 
-    /// Removes the client of a queue that was deleted or has crashed. `out` gets the outcome of
-    /// everything that waited for it.
+    /// Removes the client of a queue that was deleted or has crashed. A notice for each publish and
+    /// request that waited for the queue is added to `out`.
     fn end_client(&mut self, group: GroupId, has_crashed: bool, out: &mut Vec<QueueNotice>) {
         if let Some(mut entry) = self.entries.remove(&group) {
             self.window.set_state(&mut entry, WindowState::Outside);
@@ -466,7 +481,8 @@ impl Queues {
         self.entries.get(&group)?.leader
     }
 
-    /// The group ids of all queues. Those with consumers or unanswered commands come first.
+    /// The group ids of all queues that the session has used. Those with consumers or unanswered
+    /// commands come first.
     pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
         let in_use = self
             .entries
@@ -489,7 +505,7 @@ impl Queues {
         self.unapplied_commands
     }
 
-    /// What one queue has not applied yet.
+    /// The session's commands that one queue has not applied yet: their number and their bytes.
     pub(super) fn unapplied_in(&self, group: GroupId) -> Unapplied {
         let Some(entry) = self.entries.get(&group) else {
             return Unapplied::default();
@@ -549,7 +565,7 @@ impl Queues {
         }
     }
 
-    /// The memory of the queue clients themselves, without their batches.
+    /// The bytes of memory of the session's per-queue state, without the batches that wait in it.
     pub(crate) fn client_bytes(&self) -> usize {
         self.entries.len() * size_of::<QueueEntry>()
     }
@@ -587,7 +603,8 @@ impl Queues {
     /// Asks the queues to resend skipped deliveries if the client's output has room.
     pub fn flush(&mut self, backlog: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
         self.has_unsent = false;
-        // Deferred acknowledgements would keep their queues in the window.
+        // With more queues than fit into the fan-out window, acknowledgements are committed at
+        // once. If the leaders delayed them, their queues would keep their places in the window.
         if self.entries.len() > FANOUT_WIDTH {
             self.await_settlements(now_ms);
         }
@@ -596,7 +613,8 @@ impl Queues {
         self.fetch_skipped(backlog, now_ms, sender);
     }
 
-    /// Lets waiting queues into the window while it has room, and sends their batches.
+    /// Lets waiting queues into the fan-out window, which limits how many queues have commands in
+    /// flight, while it has room. Sends their batches.
     fn admit_from_line(
         &mut self,
         backlog: OutputBacklog,
@@ -732,7 +750,8 @@ impl Queues {
         self.update_totals(old, new);
     }
 
-    /// Replaces one queue client's part of the totals.
+    /// Updates the totals over all queues when one queue's contribution changes from `old` to
+    /// `new`.
     fn update_totals(&mut self, old: ClientCounts, new: ClientCounts) {
         self.unapplied_bytes = self.unapplied_bytes + new.unapplied_bytes - old.unapplied_bytes;
         self.unapplied_commands =

@@ -1,4 +1,7 @@
 //! The expiry of a login, and its renewal with a new token.
+//!
+//! A *principal* is an authenticated user with its rights. A *backend* is a source of logins and
+//! permissions, such as an LDAP server.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,13 +38,16 @@ impl From<RenewalError> for Refusal {
     }
 }
 
-/// The steps of a renewal. The client's input waits meanwhile.
+/// The steps in which a client's token is replaced by a new one. The client's input waits
+/// meanwhile.
 pub(super) enum Renewal {
     /// The backends check the token.
     CheckingToken,
-    /// This principal takes over once no question about its predecessor is awaited.
+    /// The new token is accepted. This principal replaces the old one once the backend has answered
+    /// all pending permission checks for the old one.
     Accepted(Arc<Principal>),
-    /// The virtual host and the consumers are checked again.
+    /// The permissions for the virtual host and the consumers are checked again, with the new
+    /// token.
     CheckingAccess,
 }
 
@@ -85,7 +91,8 @@ impl Session {
         self.fail(Refusal::new(Reason::Expired, "credential expired"));
     }
 
-    /// When the session needs a turn to notice that its token has expired.
+    /// When the session has to run next to notice that its token has expired, on the session's
+    /// clock. `None` if the login does not expire.
     pub(super) fn expiry_check_ms(&self) -> Option<u64> {
         let expires_ms = self.login.expires_ms?;
         let remaining_ms = expires_ms.saturating_sub((self.limits.wall_ms)());
@@ -144,8 +151,9 @@ impl Session {
         self.end_renewal(Err(RenewalError::SecretRefused));
     }
 
-    /// Lets an accepted token take over, and checks the virtual host and the consumers with it. If
-    /// a check has to wait for the backend, this is called again after the answer.
+    /// Switches the session to the accepted new token, and checks the permissions for the virtual
+    /// host and the consumers with it. If a check has to wait for the backend, this is called again
+    /// after the answer.
     pub(super) fn continue_renewal(&mut self) {
         if let Some(Renewal::Accepted(principal)) = &self.renewal {
             self.set_principal(Arc::clone(principal));

@@ -1,5 +1,10 @@
 //! Direct replies: finds the requester that a message answers and sends the message there. See
 //! [`warren_directory::direct_reply`].
+//!
+//! A *requester* is a client that waits for direct replies (RabbitMQ's direct reply-to). The
+//! *replier* is the client that publishes the reply. A requester's *reply-to name* is the routing
+//! key that addresses it, and a *token* is that name decoded. A *turn* is one pass in which a
+//! session handles what is waiting for it, such as the bytes of one socket read.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,8 +26,8 @@ const BYTES_PER_STEP: usize = 64;
 /// Maximum wait for another node's answer whether a requester still exists. No answer counts as no.
 const REQUESTER_TIMEOUT_MS: u64 = 5_000;
 
-/// Counts the bytes of a connection's direct replies in transit, to pause it when there are too
-/// many.
+/// Counts the bytes of the direct replies that a connection has published and that are still in
+/// transit, to pause the connection when there are too many.
 #[derive(Debug, Default)]
 pub(crate) struct RepliesInTransit {
     bytes: Arc<AtomicUsize>,
@@ -30,8 +35,8 @@ pub(crate) struct RepliesInTransit {
 }
 
 impl RepliesInTransit {
-    /// Decides whether to pause the replier. Must be called at the end of each turn. The replies in
-    /// `effects` do not count, because they could not be sent yet.
+    /// Decides whether to stop reading the client that sends the replies. Must be called at the end
+    /// of each turn. The replies in `effects` do not count, because they could not be sent yet.
     pub(super) fn update(&mut self, effects: &[Effect], now_ms: u64) {
         let mut unsent = 0;
         for effect in effects {
@@ -51,18 +56,19 @@ impl RepliesInTransit {
         }
     }
 
-    /// Whether the replier's socket must not be read.
+    /// Whether the socket of the client that sends the replies must not be read.
     pub(crate) fn is_paused(&self) -> bool {
         self.paused_since_ms.is_some()
     }
 
-    /// When the session needs a turn even if nothing happens.
+    /// When a paused session has to check its replies in transit again; `None` if it is not paused.
     pub(crate) fn next_update_ms(&self, now_ms: u64) -> Option<u64> {
         self.is_paused().then_some(now_ms + REPLY_POLL_MS)
     }
 }
 
-/// Whether a requester still consumes replies, as far as this node knows.
+/// Whether a client that has asked for direct replies still consumes them, as far as this node
+/// knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Requester {
     /// The requester is connected to this node.
@@ -95,7 +101,8 @@ pub(super) fn is_reply(exchange: &str, routing_key: &str) -> bool {
     exchange.is_empty() && is_reply_name(routing_key)
 }
 
-/// The requesters that a message with these distinct routing keys goes to.
+/// Parses the routing keys that address clients waiting for direct replies. Empty unless the
+/// exchange is the default exchange. The keys must be distinct.
 pub(super) fn requesters(exchange: &str, routing_keys: &[&str]) -> Vec<Token> {
     if !exchange.is_empty() {
         return Vec::new();
@@ -119,8 +126,8 @@ impl Session {
         self.replies.register(token, self.vhost.clone(), channel)
     }
 
-    /// Answers a passive declaration of [`QUEUE`] or of a reply-to name. Such a name counts as a
-    /// queue while its requester is still there.
+    /// Answers a passive declaration of [`QUEUE`] or of a direct reply-to name. Such a name counts
+    /// as a queue while the client that it addresses still consumes replies.
     pub(super) fn inspect_requester(&mut self, channel: ChannelId, name: QueueName) -> Step {
         let Some(token) = Token::parse(&name) else {
             return self.answer_for_requester(&name, &*name == QUEUE);
@@ -137,8 +144,9 @@ impl Session {
         }
     }
 
-    /// Answers for a requester that `exists` as for an empty queue with one consumer, and otherwise
-    /// as for a missing queue.
+    /// Answers the passive declaration of a direct reply-to name. If the client that it addresses
+    /// `exists`, the name looks like an empty queue with one consumer, and otherwise like a missing
+    /// queue.
     fn answer_for_requester(&self, name: &QueueName, exists: bool) -> Step {
         if !exists {
             return Err(self.no_queue(name));
@@ -162,7 +170,8 @@ impl Session {
         });
     }
 
-    /// Treats the requesters as gone whose node has not answered in time.
+    /// Fails the passive declarations of direct reply-to names for which the other node has not
+    /// answered in time. The clients that the names address count as gone.
     pub(super) fn time_out_requesters(&mut self) {
         if self
             .requester_deadline_ms

@@ -1,4 +1,7 @@
 //! What a channel can ask of its session, and the answers.
+//!
+//! The *metadata group* is the Raft group that stores virtual hosts, exchanges, queues and
+//! bindings. To *settle* a delivery is to ack, nack or reject it.
 
 use warren_cluster::{GroupId, NodeId};
 use warren_machines::client::ChannelId;
@@ -27,8 +30,8 @@ pub enum Request<'a> {
         is_bound: bool,
     },
     /// Checks that the queue exists, and is refused otherwise. The answer has its message and
-    /// consumer counts if `is_counted`, otherwise zeros. A reply-to name counts as a queue while
-    /// its requester is there.
+    /// consumer counts if `is_counted`, otherwise zeros. A direct reply-to name counts as a queue
+    /// while its client still consumes replies.
     InspectQueue { name: &'a str, is_counted: bool },
     /// Asks for a queue's counts, even if it is exclusive to another session.
     ObserveQueue(&'a str),
@@ -46,13 +49,17 @@ pub enum Request<'a> {
     /// Deletes a queue that `DeclareTemporary` has made. A channel that ends need not wait for the
     /// answer.
     DeleteTemporary(&'a str),
-    /// Is answered when the catalog has all changes that were complete before, on any node.
+    /// Waits until this node's metadata have all changes that were complete on any node before this
+    /// request.
     Barrier,
-    /// Declares the virtual host's store with this name.
+    /// Declares the virtual host's store with this name: a queue that clients cannot see, and in
+    /// which a protocol such as MQTT keeps its state.
     DeclareStore(&'a str),
-    /// Declares this node's [inbox](Session::inbox) with the machine of this name.
+    /// Declares this node's [inbox](Session::inbox): a transient queue that runs the protocol's
+    /// state machine with this name.
     DeclareInbox(&'a str),
-    /// Deletes the queue with this group id, which a protocol's store has given up.
+    /// Deletes the queue with this group id, which a protocol's store, such as the MQTT store, no
+    /// longer needs.
     DeleteGroup(GroupId),
     /// Deletes a queue's ready messages.
     Purge(&'a str),
@@ -80,8 +87,8 @@ pub enum Request<'a> {
 /// The result of a successful request.
 #[derive(Debug, PartialEq)]
 pub enum Answer {
-    /// The queue exists, and has `ready` messages for delivery. `leader` is the node that the
-    /// session has last sent to.
+    /// The queue exists, and has `ready` messages for delivery. `leader` is the node to which the
+    /// session last sent a command for the queue.
     Queue {
         name: QueueName,
         ready: u64,

@@ -8,6 +8,10 @@
 //!   the backend's TTL. A refusal ends what has needed that permission. If no review gets through
 //!   for the whole grace period, deliveries pause until one does.
 //! - A token's scopes do not change, and its expiry ends the session.
+//!
+//! A *local* user is one whose permissions are in the metadata. A *remote backend* is a server that
+//! is asked for permissions, such as LDAP. A *round* is one review by such a backend, with one
+//! *question* for each permission.
 
 use std::collections::BTreeSet;
 
@@ -19,13 +23,15 @@ use super::grants::{Asking, Decision, Purpose};
 use super::renewal::Recheck;
 use super::{Effect, Event, Need, Phase, Reason, Refusal, Session};
 
-/// The shortest time from the end of one review by a remote backend to the next one.
+/// The shortest pause between two periodic rechecks of a session's permissions with a remote
+/// backend.
 const INTERVAL_MS_MIN: u64 = 1_000;
 
-/// How often an idle session looks whether its local user's permissions have changed.
+/// How often an idle session checks whether its user's permissions in the metadata have changed.
 const POLL_MS: u64 = 15_000;
 
-/// When a session's permissions were last reviewed, and the review that is under way.
+/// The state of a session's reviews, which check again the permissions for all that it holds: when
+/// the last one was, and the one that is under way.
 #[derive(Default)]
 pub(super) struct Review {
     /// The metadata's index at which a local user's permissions were last read.
@@ -40,8 +46,9 @@ pub(super) struct Review {
     /// advances `renewed_ms` then.
     has_failed: bool,
     round: Option<Box<ReviewRound>>,
-    /// The last refusal in this review. Until there is one, checks add their questions to the
-    /// round.
+    /// The permission that the backend has last refused in this review, with its reason. Until
+    /// there is a refusal, the review's checks add their permissions to those that the backend will
+    /// be asked for.
     refused: Option<Box<(Question, Denial)>>,
     /// Whether the check that is being made belongs to a review.
     pub(super) is_checking: bool,
@@ -49,24 +56,26 @@ pub(super) struct Review {
     pub(super) is_revoked: bool,
 }
 
-/// A review by a remote backend that is under way.
+/// A recheck of a session's permissions with a remote backend, while it is under way.
 #[derive(Default)]
 struct ReviewRound {
+    /// The permissions that the backend has yet to be asked for.
     unasked: BTreeSet<Question>,
     /// Whether the backend has failed to answer one of the round's questions.
     has_failed: bool,
 }
 
 impl Review {
-    /// Starts the interval to the next review, because the backend has just allowed the virtual
-    /// host.
+    /// Restarts the interval until the session's permissions are checked again, because the backend
+    /// has just allowed the virtual host.
     pub(super) fn renew(&mut self, now_ms: u64) {
         self.ended_ms = now_ms;
         self.renewed_ms = now_ms;
     }
 
-    /// Decides a check that belongs to a review, without waiting: all is allowed but what the
-    /// backend has just refused. The checks at the round's start collect its questions.
+    /// Decides a permission check that belongs to a review, without waiting for the backend:
+    /// everything is allowed except the permission that the backend has just refused. Before the
+    /// first refusal, each checked permission is collected, to be sent to the backend afterwards.
     pub(super) fn decide(&mut self, question: Question<&str>) -> Decision {
         if let Some((refused, denial)) = self.refused.as_deref() {
             if refused.map(String::as_str) == question {
@@ -80,8 +89,9 @@ impl Review {
 }
 
 impl Session {
-    /// Refuses if the user has lost this permission, or all of them. To be called at
-    /// [`Event::Review`], for all that the protocol holds.
+    /// Refuses if the user has lost this permission, or the login is no longer valid. The protocol
+    /// calls this at [`Event::Review`] for everything that it keeps for the client, such as
+    /// subscriptions.
     pub fn review(&mut self, need: Need<'_>) -> Result<(), Refusal> {
         if self.permissions.review.is_revoked {
             let text = "the login is no longer valid";
@@ -102,8 +112,8 @@ impl Session {
         result
     }
 
-    /// Whether the user's remote backend has confirmed no permission for too long. The protocol
-    /// must then deliver nothing.
+    /// Whether the user's remote backend has not confirmed the session's permissions for too long.
+    /// The protocol must then deliver nothing.
     #[inline]
     pub fn is_lapsed(&self) -> bool {
         if !matches!(self.principal.rights, Rights::Remote(_)) {
@@ -128,7 +138,8 @@ impl Session {
             || ledgers.any(|ledger| ledger.unacked.len() > 0)
     }
 
-    /// When the session needs a turn for a review.
+    /// When the session has to run next to check its user's permissions again; `None` if it need
+    /// not.
     pub(super) fn next_review_ms(&self) -> Option<u64> {
         if self.phase != Phase::Running {
             return None;
@@ -143,7 +154,8 @@ impl Session {
         }
     }
 
-    /// Whether this turn has to start with [`Session::begin_review`].
+    /// Whether the user's permissions have to be checked again, with [`Session::begin_review`],
+    /// before the session handles anything else.
     #[inline]
     pub(super) fn is_review_due(&self) -> bool {
         if self.phase != Phase::Running {
@@ -159,8 +171,9 @@ impl Session {
         }
     }
 
-    /// Reviews a local user's permissions at once, or starts a round of questions to the user's
-    /// remote backend.
+    /// Checks again the permissions for all that the session holds. If they are in the metadata,
+    /// that is done at once. Otherwise this collects the permissions in use, and begins to ask the
+    /// user's remote backend for them one by one.
     pub(super) fn begin_review(&mut self) {
         if self.principal.rights == Rights::Local {
             self.review_local_user();
@@ -172,7 +185,8 @@ impl Session {
         self.continue_review();
     }
 
-    /// Checks what the session holds if its local user's permissions have changed.
+    /// If the user's permissions in the metadata have changed, checks them again for all that the
+    /// session holds, such as its consumers.
     fn review_local_user(&mut self) {
         self.read_permissions();
         self.permissions.review.index = self.io.reached;
@@ -244,7 +258,8 @@ impl Session {
         }
     }
 
-    /// Asks the backend the round's next question, or ends the round.
+    /// Asks the backend for the next permission of the review that is under way, or ends the review
+    /// if none is left.
     fn continue_review(&mut self) {
         let review = &mut self.permissions.review;
         let Some(round) = &mut review.round else {
@@ -265,8 +280,8 @@ impl Session {
         review.round = None;
     }
 
-    /// Handles the backend's answer to a question of the round. A refusal ends what has needed the
-    /// permission.
+    /// Handles the backend's answer about one permission of the review that is under way, and asks
+    /// for the next. A refusal ends whatever has needed that permission, such as a consumer.
     pub(super) fn on_review_answer(&mut self, question: Question, answer: Result<(), Denial>) {
         let review = &mut self.permissions.review;
         let Some(round) = &mut review.round else {

@@ -12,7 +12,7 @@ use warren_model::name::ExchangeName;
 
 use super::limits::ROUTE_CACHE_BYTES_MAX;
 
-/// The memory of an entry in addition to its key and its group ids.
+/// The estimated bytes of a cached route, in addition to its key and its queues' group ids.
 const ENTRY_BYTES: usize = 96;
 /// An exchange's routes are not cached if more exchange-to-exchange bindings and alternate
 /// exchanges than this can be reached from it.
@@ -23,7 +23,7 @@ const SEARCH_STEPS_MAX: u32 = 10_000;
 pub(crate) struct Routes {
     /// The metadata's routing version that the entries are valid for.
     version: u64,
-    /// Group ids by encoded exchange and routing key.
+    /// The group ids of the target queues, by encoded exchange and routing key.
     entries: FxHashMap<Box<[u8]>, Arc<[GroupId]>>,
     /// The memory of `entries` and `uncacheable`.
     bytes: usize,

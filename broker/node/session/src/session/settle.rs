@@ -1,4 +1,7 @@
 //! How deliveries end: the client settles them, they time out, or their consumer is detached.
+//!
+//! To *settle* a delivery is to ack, nack or reject it. A *link consumer* is one with AMQP 1.0 link
+//! credit. To *detach* a consumer is to end it without waiting for its queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,8 +19,8 @@ use super::{DONE, Event, Refusal, Session, Step, Tags, precondition};
 /// Visiting this many unsettled deliveries counts as one step of [`Session::work`].
 pub(super) const ENTRIES_PER_STEP: usize = 16;
 
-/// How a consumer changes the messages that it gives up. As in RabbitMQ, only quorum queues
-/// annotate and delay them.
+/// The changes that an AMQP 1.0 `modified` outcome asks for in the messages that a consumer
+/// returns. As in RabbitMQ, only quorum queues annotate and delay messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Modification<'a> {
     /// A valid map to merge into the messages' annotations, encoded as in [`Modified`], or nothing.
@@ -27,8 +30,8 @@ pub struct Modification<'a> {
 }
 
 impl Session {
-    /// Settles deliveries with their queues, or adds that to the open transaction, which ignores
-    /// `modification`.
+    /// Settles (acks, nacks or rejects) the deliveries that `tags` selects with their queues. In a
+    /// transaction, the settlement waits for the commit, and `modification` is ignored.
     ///
     /// # Errors
     ///
@@ -100,7 +103,8 @@ impl Session {
         Ok(())
     }
 
-    /// Gives up the messages with these numbers in a quorum queue, and has the queue modify them.
+    /// Sends a `modified` outcome for the messages with these numbers to their quorum queue, which
+    /// takes them back and applies `modification`.
     fn send_modification(
         &mut self,
         group: GroupId,
@@ -168,7 +172,8 @@ impl Session {
         Some(Event::TimedOut(channel, tags))
     }
 
-    /// Counts a timed-out delivery as settled, and resumes its consumer after the last one.
+    /// Records that the client has settled one of the consumer's timed-out deliveries. After the
+    /// last one, the consumer is resumed.
     #[cold]
     fn settle_timed_out(&mut self, id: u32) {
         let Some(consumer) = self.consumers.get_mut(&id) else {

@@ -24,7 +24,7 @@ pub struct StreamOptions {
     /// Unless it is 0, each delivery is a chunk of messages, of at most this size unless it has
     /// only one entry. No argument sets it.
     pub chunk_bytes: u32,
-    /// The consumer group that the consumer joins. No argument sets it.
+    /// The stream's consumer group that the consumer joins. No argument sets it.
     pub member: Option<Member>,
 }
 

@@ -1,4 +1,6 @@
-//! Declares and deletes super streams. Both need the permissions of all their single steps.
+//! Declares and deletes super streams. A *super stream* is an exchange with several streams, its
+//! *partitions*, bound to it. Declaring or deleting one needs the same permissions as doing so for
+//! each part.
 
 use warren_machines::auth::Question;
 use warren_machines::client::ChannelId;
@@ -7,7 +9,8 @@ use warren_machines::metadata::{Access, Change, PartitionPlacing, SuperStream};
 use super::undecided::{Retry, must_wait};
 use super::{Operation, Reason, Refusal, Session, Step};
 
-/// The cost of planning one partition, in steps of a turn's work.
+/// The estimated processor time for planning one partition, in the steps that `Session::add_work`
+/// counts.
 const PARTITION_STEPS: usize = 100;
 
 impl Session {
@@ -69,7 +72,7 @@ impl Session {
         // in one wait.
         let mut result = Ok(());
         for question in for_exchange.into_iter().chain(for_partitions) {
-            // A partition has two questions.
+            // Each partition needs two permissions, so each check counts half of its cost.
             self.add_work(PARTITION_STEPS / 2);
             match self.allow(question) {
                 Ok(()) => {}

@@ -3,6 +3,11 @@
 //! Permissions are checked first, then this node's copy of the metadata. A request that would
 //! change nothing is answered from that copy, once the other nodes have it too; only real changes
 //! are proposed to the metadata group.
+//!
+//! A change is *in force* once all nodes have it and route by it. A *binding* is AMQP's, from an
+//! exchange to a queue or exchange. The *catalog* is this node's snapshot of the cluster's
+//! metadata. The node's *lease* is the time for which it may route by its own copy of the metadata.
+//! A *hidden queue* is one that the broker uses for itself, and that clients cannot see.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -30,10 +35,11 @@ use super::operation::QueueRequest;
 use super::undecided::{Retry, decided, must_wait};
 use super::{Answer, DONE, Effect, Operation, Progress, Refusal, Session, Step, precondition};
 
-/// The start of the names from [`Request::DeclareTemporary`](super::Request).
+/// The prefix of the queue names that [`Request::DeclareTemporary`](super::Request) generates.
 pub const TEMPORARY_PREFIX: &str = "amq.dyn-";
 
-/// A declaration counts once more for each this many bytes of its arguments.
+/// For the count of a session's declarations, each this many bytes of arguments count as one more
+/// declaration.
 const ARGUMENT_BYTES_PER_DECLARATION: usize = 1_024;
 
 /// Why a client asks for a queue that it does not declare.
@@ -115,7 +121,8 @@ impl Session {
         self.declare_named_exchange(channel, declare)
     }
 
-    /// Declares an exchange whose name was checked.
+    /// Declares an exchange whose name is known to be valid, or checks that the existing one is the
+    /// same.
     pub(super) fn declare_named_exchange(
         &mut self,
         channel: ChannelId,
@@ -148,7 +155,8 @@ impl Session {
         self.propose(channel, Change::DeclareExchange(declare), Operation::Change)
     }
 
-    /// Chooses the nodes for the replicas of a new hidden queue.
+    /// Chooses the nodes for the replicas of a new queue that the broker uses for itself, such as
+    /// that of a delayed exchange.
     pub(super) fn hidden_queue_placement(&self, catalog: &Catalog) -> Placement {
         let limits = &self.limits;
         let lagging = self.view.lagging_peers();
@@ -233,13 +241,16 @@ impl Session {
     ) -> Result<(), Refusal> {
         self.allow_binding(source, destination, routing_key)?;
         if is_bound && let Destination::Exchange(exchange) = destination {
-            // A message may match the binding by one of its keys, and is routed on by all.
+            // A message may match the binding by one of its routing keys, and the destination
+            // exchange then routes it by all of them. So the user needs permission for any key
+            // there.
             self.allow_forwarded_key(exchange, None)?;
         }
         self.check_catalog_current()
     }
 
-    /// Adds a binding unless it exists. If its source keeps a history, that is copied afterwards.
+    /// Adds a binding unless it exists. If its source is an `x-recent-history` exchange, the recent
+    /// messages are copied to the destination afterwards.
     fn add_binding(&mut self, channel: ChannelId, bind: Bind) -> Step {
         let catalog = self.catalog();
         if catalog.check_bind(&bind)?.is_some() {
@@ -343,8 +354,8 @@ impl Session {
         self.propose(channel, change, Operation::Change)
     }
 
-    /// The declaration of `new` under this name. It is placed on this node until it turns out to
-    /// need replicas.
+    /// Builds the metadata declaration of the queue `new` under this name. Its placement is this
+    /// node for now: `create_queue` replaces that if the queue needs replicas.
     fn queue_declaration(&self, name: QueueName, new: &NewQueue<'_>) -> DeclareQueue {
         DeclareQueue {
             vhost: self.vhost.clone(),
@@ -357,7 +368,8 @@ impl Session {
         }
     }
 
-    /// Declares a queue whose name was checked. The answer has its counts only if `is_counted`.
+    /// Declares a queue whose name is known to be valid, or checks that the existing one is the
+    /// same. The answer has the queue's message and consumer counts only if `is_counted`.
     pub(super) fn declare_named_queue(
         &mut self,
         channel: ChannelId,
@@ -464,8 +476,9 @@ impl Session {
         self.propose(channel, Change::DeclareQueue(declare), Operation::Declare)
     }
 
-    /// Checks the permissions for an alternate or dead-letter exchange: reading from `source`, and
-    /// publishing to `exchange` with this key, or else with any.
+    /// Checks the permissions for naming `exchange` as an alternate or dead-letter exchange:
+    /// reading from `source`, and publishing to `exchange` with `key`, or with any routing key if
+    /// that is `None`.
     fn allow_forwarding(
         &mut self,
         source: Question<&str>,
@@ -477,9 +490,9 @@ impl Session {
         self.allow_forwarded_key(exchange, key)
     }
 
-    /// Counts a new queue, exchange or binding, and refuses it if those that exist take too much
-    /// memory. Connections with many declarations are refused first. A virtual host that uses less
-    /// than an equal share is never refused.
+    /// Counts a new queue, exchange or binding, and refuses it if the existing ones take too much
+    /// memory. Connections that have made many declarations are refused first. A virtual host that
+    /// uses less than an equal share of that memory is never refused.
     pub(super) fn count_declaration(&mut self, arguments: &Table) -> Result<(), Refusal> {
         self.declarations += 1 + arguments.to_bytes().len() / ARGUMENT_BYTES_PER_DECLARATION;
         let limit = self.limits.topology_bytes_max;
@@ -552,7 +565,7 @@ impl Session {
         Operation::Queue(Arc::clone(queue), QueueRequest::Delete { is_conditional }).wait()
     }
 
-    /// Whether all nodes route by the catalog's changes up to the one with this id.
+    /// Whether all nodes have the metadata changes up to the one with this id, and route by them.
     fn is_in_force(&mut self, change_id: u64) -> bool {
         // The predeclared exchanges have higher ids than the change that has made them.
         let routing_version = change_id.min(self.catalog().routing_version());
@@ -562,8 +575,8 @@ impl Session {
     /// Answers a request for an exchange or binding that needs no change, once all nodes have the
     /// change with this id.
     ///
-    /// A node without a lease says at once that an exchange exists: a node that lacks the exchange
-    /// refuses publishes, so none is lost.
+    /// A node that has lost its lease on the metadata says at once that an exchange exists. That is
+    /// safe: a node that lacks the exchange refuses publishes to it, so none is lost.
     fn answer_when_in_force(&mut self, channel: ChannelId, change_id: u64) -> Step {
         if !self.io.has_lease || self.is_in_force(change_id) {
             DONE
@@ -572,7 +585,8 @@ impl Session {
         }
     }
 
-    /// Makes `operation` wait until all nodes route by what this node's catalog has.
+    /// Makes `operation` wait until all nodes have the metadata changes that this node has, and
+    /// route by them.
     fn put_in_force(&mut self, channel: ChannelId, operation: Operation) -> Step {
         self.submitted += 1;
         self.effects.push(Effect::PutInForce(channel));

@@ -74,8 +74,8 @@ struct TracedMessage<'a> {
 }
 
 impl Session {
-    /// Copies a message that a client has published. `groups` are the group ids of the queues that
-    /// it was routed to.
+    /// Copies a message that a client has published to the firehose. `groups` are the group ids of
+    /// the queues that the message was routed to.
     #[cold]
     pub(super) fn trace_publish(
         &mut self,
@@ -111,7 +111,8 @@ impl Session {
         self.publish_trace(&format!("publish.{exchange}"), channel, traced);
     }
 
-    /// Copies a message that a client receives from the queue with group id `group`.
+    /// Copies a message that a client receives from the queue with group id `group` to the
+    /// firehose.
     #[cold]
     pub(crate) fn trace_delivery(
         &mut self,
@@ -213,12 +214,12 @@ impl Session {
     }
 }
 
-/// A text as a table's value of the type long string.
+/// Wraps a text as an AMQP table value of the type long string.
 fn long_str(text: &str) -> Value {
     Value::LongStr(Bytes::copy_from_slice(text.as_bytes()))
 }
 
-/// A number as a table's value: with 32 bits if it fits, otherwise with 64.
+/// Wraps a number as an AMQP table value: with 32 bits if it fits, otherwise with 64.
 fn integer(number: impl Into<u64>) -> Value {
     let number = number.into();
     match i32::try_from(number) {

@@ -10,6 +10,9 @@
 //! those of its queues that still exist, and unroutable mandatory messages are returned. The commit
 //! is not atomic across queues: when it is refused, some queues may have applied their part. It is
 //! also refused if all queues of a message have ended before they took it.
+//!
+//! A *settlement* is the client's ack, nack or reject of a delivery. A queue has *ended* if it was
+//! deleted.
 
 use std::collections::BTreeSet;
 
@@ -32,11 +35,11 @@ pub(super) struct Transaction {
     messages: Vec<(Message<'static>, Targets)>,
     /// The uncommitted settlements, in order of arrival.
     settlements: Vec<HeldSettlement>,
-    /// The bytes that the messages add to the session's total.
+    /// The bytes of memory that `messages` add to the session's total for open transactions.
     bytes: usize,
 }
 
-/// A settlement that waits for the commit.
+/// An ack, nack or reject that waits for the transaction's commit.
 #[derive(Debug)]
 struct HeldSettlement {
     outcome: Outcome,
@@ -44,7 +47,7 @@ struct HeldSettlement {
     message: UnackedMessage,
 }
 
-/// A commit that queues have not confirmed yet.
+/// A transaction's commit that the queues have not confirmed yet.
 #[derive(Debug, Default)]
 pub(super) struct Commit {
     /// Number of answers of queues that are outstanding.
@@ -53,8 +56,8 @@ pub(super) struct Commit {
     /// accepted it.
     is_refused: bool,
     /// For each message, the number of its queues that have accepted it or have not answered yet.
-    /// Queues confirm a message under its position here, and the settlements under the number after
-    /// the last.
+    /// Queues confirm a message under its index in this list, and the transaction's settlements
+    /// under the index after the last message.
     holders: Vec<usize>,
 }
 
@@ -88,8 +91,8 @@ impl Transaction {
 }
 
 impl Commit {
-    /// Records one queue's outcome for the parts of the commit with these numbers. The settlements
-    /// of a queue that has ended no longer matter.
+    /// Records one queue's outcome for the parts of the commit with these numbers. If the queue has
+    /// ended, its messages count as lost there, and its settlements no longer matter.
     fn record_outcome(&mut self, range: NumberRange, outcome: PublishOutcome) {
         let first = range.first as usize;
         let len = range.len as usize;
@@ -120,9 +123,9 @@ impl Commit {
     }
 }
 
-/// The memory that a message counts for while a transaction holds it.
+/// The bytes of memory that a message counts for while a transaction holds it.
 fn held_bytes(message: &Message<'_>, targets: &Targets) -> usize {
-    // At the commit, each requester gets a copy at once.
+    // At the commit of a direct reply, each requester gets a copy at once.
     let copy_count = targets.requesters.len().max(1);
     let message_bytes = (MESSAGE_OVERHEAD_BYTES + message.size()) * copy_count;
     let key_bytes = message
@@ -156,8 +159,8 @@ impl Session {
         DONE
     }
 
-    /// Adds a message to the channel's transaction, unless there are too many, or the session's
-    /// transactions hold too many bytes.
+    /// Adds a message to the channel's transaction. Refuses if the transaction has too many
+    /// messages, or the session's transactions hold too many bytes.
     pub(super) fn add_to_transaction(
         &mut self,
         channel: ChannelId,

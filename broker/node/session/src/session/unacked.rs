@@ -43,8 +43,8 @@ pub(super) struct UnackedMessage {
     pub(super) consumer: u32,
     /// The queue's type.
     pub(super) kind: Kind,
-    /// The message has gone back to its queue already, so the queue must not hear of its
-    /// settlement.
+    /// Whether the message has gone back to its queue already, after a timeout or because the user
+    /// has lost the permission. The queue must then not hear of its settlement.
     pub(super) is_timed_out: bool,
 }
 
@@ -88,7 +88,8 @@ impl Unacked {
             .filter(|consumer| *consumer != NO_CONSUMER)
     }
 
-    /// The group id of the queue of each unsettled message that has not gone back to it.
+    /// The group id of the queue of each unsettled message, except for messages that were already
+    /// requeued.
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
         self.messages()
             .filter(|message| !message.is_timed_out)
@@ -193,8 +194,9 @@ impl Unacked {
         visited
     }
 
-    /// Puts removed messages back under their tags, in any order. The other messages are only
-    /// visited if holes were compacted meanwhile.
+    /// Puts messages that were removed back under their delivery tags, as for a rollback. They may
+    /// be given in any order. The other messages are only visited if the holes of these were
+    /// compacted meanwhile.
     pub(super) fn restore(&mut self, taken: impl Iterator<Item = (u64, UnackedMessage)>) {
         let mut taken: Vec<_> = taken.collect();
         taken.sort_unstable_by_key(|(tag, _)| *tag);

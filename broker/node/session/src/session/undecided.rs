@@ -8,6 +8,11 @@
 //! open, a request, a consume and a renewal itself. The protocol repeats a [`Session::publish`] or
 //! a [`Session::check`], at [`Event::Decided`]. Nothing can overtake the step, not even a close.
 //! Deliveries, confirms and heartbeats go on.
+//!
+//! A *step* is one action of the client. Its check is *undecided* while it waits for the backend or
+//! the lease. A *backend* is a source of logins and permissions, such as an LDAP server. The node's
+//! *lease* is the time for which it may route by its own copy of the metadata. The *catalog* is
+//! this node's snapshot of the cluster's metadata.
 
 use warren_cluster::GroupId;
 use warren_directory::metadata::LAG_POLL_MS;
@@ -23,7 +28,8 @@ use super::life::Ending;
 use super::topology::Inspection;
 use super::{Asking, Event, Operation, Phase, Reason, Refusal, Session, Step};
 
-/// The text of a refusal because the node has no lease, or the metadata group does not answer.
+/// The error text for a request that is refused because this node's copy of the metadata may be
+/// outdated, or the metadata group does not answer.
 pub(super) const METADATA_UNAVAILABLE: &str = "the cluster's metadata are not available at present";
 
 /// A request that waits for a permission or for other nodes, with the arguments of the method that
@@ -83,38 +89,42 @@ pub fn decided<T>(result: Result<T, Refusal>) -> Result<Option<T>, Refusal> {
     }
 }
 
-/// Whether a check is undecided, so that its step must wait and be repeated. A real refusal stays
-/// an error.
+/// Whether a check has no result yet, so that the request must wait and be repeated. A real refusal
+/// is returned as the error.
 pub(super) fn must_wait(check: Result<(), Refusal>) -> Result<bool, Refusal> {
     Ok(decided(check)?.is_none())
 }
 
 impl Session {
-    /// Whether a permission or a new token is being checked.
+    /// Whether the session waits for the user's backend to check a permission or a new token.
     #[inline]
     pub(super) fn awaits_backend(&self) -> bool {
         self.permissions.grants.is_awaiting() || self.renewal.is_some()
     }
 
-    /// Whether a step waits for the user's backend or for the node's lease.
+    /// Whether an action of the client waits for the user's backend, or for the node's lease on the
+    /// metadata.
     #[inline]
     pub(super) fn is_undecided(&self) -> bool {
         self.awaits_backend() || self.io.awaits_lease
     }
 
-    /// Whether a step has to wait for the node's lease. After the publish timeout, it is refused
+    /// Whether an action that needs current metadata has to wait, because the node has lost its
+    /// lease on them. Once the lease has been lost for the publish timeout, the action is refused
     /// instead.
     pub(super) fn must_await_lease(&self) -> bool {
         !self.io.has_lease && self.view.lease().lost_for_ms() < self.limits.publish_timeout_ms
     }
 
-    /// How soon to look at the metadata again. A fleet that waits for the lease backs off.
+    /// In how many milliseconds a waiting session checks the metadata again. The interval grows
+    /// with the time that the node's lease has been lost, because very many clients may be waiting.
     pub(super) fn metadata_poll_ms(&self) -> u64 {
         (self.view.lease().lost_for_ms() / 8).clamp(LAG_POLL_MS, 10 * LAG_POLL_MS)
     }
 
-    /// Refuses unless the catalog has every change that was answered on any node. The reason is
-    /// [`Reason::Undecided`] while the node may still get its lease back in time.
+    /// Refuses unless this node's metadata have every change that any node has acknowledged to a
+    /// client. The reason is [`Reason::Undecided`] while the node may still get its lease on the
+    /// metadata back in time.
     pub(super) fn check_catalog_current(&mut self) -> Result<(), Refusal> {
         if self.must_await_lease() {
             self.io.awaits_lease = true;
@@ -130,13 +140,15 @@ impl Session {
         Err(Refusal::new(reason, METADATA_UNAVAILABLE))
     }
 
-    /// Whether this turn's catalog is known to have every change that was answered on any node.
+    /// Whether the session's snapshot of the metadata is known to have every change that any node
+    /// has acknowledged to a client.
     #[inline]
     pub(super) fn is_catalog_current(&self) -> bool {
         self.io.has_lease && !self.io.has_given_up
     }
 
-    /// Handles the backend's answer to a question about a permission. It may be used for `ttl_ms`.
+    /// Handles the backend's answer to a question about a permission. The answer may be cached for
+    /// `ttl_ms`.
     pub(super) fn on_backend_answer(
         &mut self,
         asking: Asking,
@@ -158,7 +170,9 @@ impl Session {
         }
     }
 
-    /// Repeats the steps that wait, once the backend has answered everything.
+    /// Repeats what has had to wait for a check: opening the vhost, a token renewal, and the
+    /// channels' requests. Then tells the protocol to repeat its own checks. Does nothing while the
+    /// backend still owes an answer.
     pub(super) fn repeat_undecided(&mut self) {
         if self.permissions.grants.is_awaiting() {
             return;

@@ -30,7 +30,7 @@ pub struct Uri {
     pub vhost: String,
     /// The keys and values of the query, in their order.
     pub query: Vec<(String, String)>,
-    /// The URI without user, password and query.
+    /// The URI without user, password and query, which is safe to show in logs and errors.
     pub shown: String,
 }
 
@@ -92,7 +92,8 @@ impl Uri {
             return Err("a port needs a host".to_owned());
         }
 
-        // `user:12/ab@host`, whose password is `12/ab`, looks like a host, its port and a vhost.
+        // In `user:12/ab@host`, the password `12/ab` has an unescaped slash, so the URI parses as a
+        // host, a port and a vhost. `shown` must leave out that port and vhost.
         let may_show_password = port.is_some() && path.contains('@') && !authority.contains('@');
         let shown = if may_show_password {
             format!("{scheme}://{host}")
@@ -122,7 +123,8 @@ impl Uri {
     }
 }
 
-/// Cuts off a URI's fragment, which means nothing. A `#` before an `@` belongs to the password.
+/// Cuts off a URI's fragment, which has no meaning for AMQP. A `#` before an `@` starts no
+/// fragment, but belongs to the password.
 fn without_fragment(text: &str) -> &str {
     match text.split_once('#') {
         Some((before, fragment)) if !fragment.contains('@') => before,
@@ -171,8 +173,8 @@ pub fn without_secrets(text: &str) -> String {
 
     let scheme_len = text.find("://").map_or(0, |at| at + "://".len());
     let (scheme, after_scheme) = text.split_at(scheme_len);
-    // A password ends at the last `@`, and a query begins at the first `?`. Either may contain the
-    // other's sign, and then nothing is shown.
+    // A password ends at the last `@`, and a query begins at the first `?`. But a password may
+    // contain `?`, and a query `@`. If the two overlap, only the scheme is shown.
     let host_start = after_scheme.rfind('@').map_or(0, |at| at + 1);
     let query_start = after_scheme.find('?').unwrap_or(after_scheme.len());
     let location = after_scheme

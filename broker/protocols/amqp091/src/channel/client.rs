@@ -39,8 +39,8 @@ pub(crate) struct Client {
     pub(crate) capabilities: Capabilities,
     /// Number of bytes in partly received messages, over all channels.
     pub(crate) unfinished_bytes: usize,
-    /// A message whose permission the user's backend has yet to decide, with its channel's number.
-    /// No frame is handled meanwhile.
+    /// A published message that waits for the authorization backend to decide on its permission,
+    /// with its channel's number. No frame is handled meanwhile.
     pub(crate) undecided: Option<(u16, Box<Message<'static>>)>,
     /// Buffer for the body parts of the current message, to save allocations.
     pub(crate) parts: Vec<Bytes>,

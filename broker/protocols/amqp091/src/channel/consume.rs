@@ -10,7 +10,8 @@ use super::Channel;
 use super::client::Client;
 use super::waiting::{Reply, saturating_u32};
 
-/// The channel's consumer of direct replies. See [`warren_directory::direct_reply`].
+/// The channel's consumer of `amq.rabbitmq.reply-to`, which gets replies directly, without a queue.
+/// See [`warren_directory::direct_reply`].
 #[derive(Debug)]
 pub(super) struct ReplyConsumer {
     tag: ShortStr,
@@ -110,7 +111,8 @@ impl Channel {
     }
 
     /// Tells the client with basic.cancel that the broker has ended a consumer. If the client does
-    /// not understand that, and the cause is an `error` such as a timeout, the channel fails.
+    /// not support that method, and the consumer has ended with an `error` such as a timeout, the
+    /// error is returned as a fault instead.
     pub(crate) fn on_consumer_ended(
         &mut self,
         client: &mut Client,

@@ -1,4 +1,5 @@
-//! What a channel waits for. Frames that arrive meanwhile are held until the answer has come.
+//! A channel's pending request to the session, and the reply that the client gets when it is
+//! answered. The channel buffers the frames that arrive meanwhile.
 
 use warren_codec::amqp091::{Fault, Method, ShortStr};
 use warren_session::session::{Answer, Refusal, Request};
@@ -45,13 +46,15 @@ pub(super) fn saturating_u32(count: u64) -> u32 {
 }
 
 impl Channel {
-    /// Makes a request to the session, and waits for its answer.
+    /// Makes a request to the session, and marks the channel as waiting for the answer. `reply`
+    /// says what the client is sent then.
     pub(super) fn ask(&mut self, client: &mut Client, request: Request<'_>, reply: Reply) {
         client.session.request(self.id, request);
         self.waiting = Some(reply);
     }
 
-    /// Handles the result of the request that the channel waits for.
+    /// Handles the session's answer to the request that the channel waits for: sends the client its
+    /// reply method, or returns a refusal as a fault.
     pub(super) fn on_answer(
         &mut self,
         client: &mut Client,
@@ -86,7 +89,8 @@ impl Channel {
     }
 }
 
-/// The method that tells the client the session's answer, if that answer carries anything.
+/// Converts the session's answer to the reply method for the client. `None` for `Answer::Done`,
+/// which has no data to report.
 fn reply_method(answer: &Answer) -> Option<Method> {
     match answer {
         Answer::Queue {

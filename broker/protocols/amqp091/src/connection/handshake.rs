@@ -1,5 +1,4 @@
-//! What the broker says of itself in connection.start, and which limits it accepts in
-//! connection.tune-ok.
+//! Builds the broker's connection.start, and checks the limits in the client's connection.tune-ok.
 
 use bytes::Bytes;
 use warren_codec::amqp091::frame::FRAME_MIN_SIZE;

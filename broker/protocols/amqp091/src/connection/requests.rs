@@ -3,7 +3,8 @@
 //! replicated.
 //!
 //! A channel has one request in flight at a time, but a connection can have thousands of channels.
-//! Channels whose request cannot start buffer their frames and take turns.
+//! A channel whose request cannot start buffers its frames. Such channels continue in the order in
+//! which they began to wait.
 
 use std::collections::VecDeque;
 
@@ -37,10 +38,12 @@ struct StartedRequest {
     started_ms: u64,
 }
 
-/// The limited requests of one connection: those in flight, and those that wait for their turn.
+/// A connection's memory-intensive requests (`LIMITED_METHODS`): those in flight, and those that
+/// wait to start.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    /// A large request is listed several times. Some requests may have been answered already.
+    /// The requests that have started. A large request is listed several times, to weigh more. Some
+    /// of the requests may have been answered already.
     started: Vec<StartedRequest>,
     /// The channels whose next frame is a request that could not start.
     waiting: VecDeque<u16>,
@@ -55,9 +58,9 @@ impl Requests {
 }
 
 impl Connection {
-    /// Returns whether the frame may be handled now, and counts it as in flight if it is a limited
-    /// request. Otherwise its channel must buffer it until [`Connection::next_waiting_request`]
-    /// returns the channel.
+    /// Returns whether the frame may be handled now. If it may, and is one of `LIMITED_METHODS`, it
+    /// is counted as in flight. If it may not, its channel must buffer it until
+    /// [`Connection::next_waiting_request`] returns that channel.
     pub(super) fn try_admit(&mut self, frame: &Frame) -> bool {
         let is_limited = frame.kind == Kind::Method
             && peek_id(&frame.payload).is_some_and(|id| LIMITED_METHODS.contains(&id));
@@ -92,7 +95,8 @@ impl Connection {
         self.requests.has_waiting() && self.has_room_for_request()
     }
 
-    /// The channel that has waited longest, if its request can start now.
+    /// Takes the channel that has waited longest to start a request, if the limit has room for one
+    /// now.
     pub(super) fn next_waiting_request(&mut self) -> Option<u16> {
         if !self.can_start_waiting_request() {
             return None;
@@ -110,7 +114,8 @@ impl Connection {
         in_flight.count() < self.client.session.requests_max()
     }
 
-    /// Whether a request still counts towards the limit: it is recent, and its channel waits.
+    /// Whether a request still counts towards the limit: it started less than `COUNTED_MS` ago, and
+    /// its channel still waits for an answer.
     fn is_in_flight(&self, request: &StartedRequest) -> bool {
         let is_recent = self.client.session.now_ms() < request.started_ms + COUNTED_MS;
         is_recent

@@ -1,5 +1,5 @@
-//! The addresses of RabbitMQ 3 (version 1), which an operator has to permit. A link to one may
-//! create a queue.
+//! The address format of RabbitMQ 3 (version 1), which an operator has to permit. Attaching a link
+//! to such an address may create a queue.
 
 use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Access, Destination};
@@ -74,14 +74,15 @@ impl AddressV1 {
 
         let request = match (self, &link.temporary_queue) {
             (Self::Queue(name), _) => {
-                // As in RabbitMQ, an existing queue may have any settings, but needs this
-                // permission too.
+                // As in RabbitMQ, an existing queue is used whatever its settings are, but the user
+                // still needs the permission to configure it.
                 session.check(Need::Queue(Access::Configure, name))?;
                 if session.catalog().queue(session.vhost(), name).is_some() {
                     return Ok(Progress::Done);
                 }
                 link.is_declared = true;
-                // RabbitMQ makes this queue even where transient ones are denied.
+                // RabbitMQ creates this queue even if transient non-exclusive queues are forbidden.
+                // In that case it is made durable here.
                 let durable = is_durable || !session.limits().queue_rules.transient_nonexclusive;
                 Request::DeclareQueue {
                     new: NewQueue {

@@ -1,8 +1,11 @@
 //! Attaches and detaches links (section 2.6).
 //!
-//! An attach takes several steps: the queue and the binding that the terminus needs are declared,
-//! the link gets its role, and the client is answered. After a step that has waited, the frame is
-//! decoded again.
+//! An attach takes several steps. First the queue and the binding that its *terminus* needs are
+//! declared; the terminus is the source or target at the broker's end. Then the link gets its
+//! *role*, which is incoming or outgoing. Last, the client is answered. After a step that had to
+//! wait, the attach frame is decoded again.
+//!
+//! An address of *version 1* has the format of RabbitMQ 3, and one of version 2 that of RabbitMQ 4.
 
 use bytes::Bytes;
 use warren_machines::metadata::Access;
@@ -33,13 +36,16 @@ const RECEIVER_SETTLES_SECOND: u8 = 1;
 /// A link of a channel, from the client's attach until both sides have detached.
 pub(super) struct Link {
     pub(super) name: String,
-    /// The address at the broker's end; `None` for the anonymous terminus.
+    /// The address at the broker's end. `None` for the anonymous terminus, where each message names
+    /// its own destination.
     pub(super) address: Option<String>,
     /// The queue that was declared for this link, and is deleted with it.
     pub(super) temporary_queue: Option<QueueName>,
-    /// Whether the last declaration that an address of version 1 needs was requested.
+    /// For an address in RabbitMQ 3's format (version 1): whether the last declaration that it
+    /// needs has been requested.
     pub(super) is_declared: bool,
-    /// Whether the attach is past all declarations.
+    /// Whether all declarations for the attach are done, so that at most the start of its consumer
+    /// is outstanding.
     is_started: bool,
     pub(super) role: Role,
     /// The link's estimated memory.
@@ -72,7 +78,8 @@ pub(super) fn has_capability(capabilities: Value<'_>, name: &str) -> bool {
         .any(|offered| offered.as_str() == Some(name))
 }
 
-/// Refuses an attach because of its address. The text has a hint if the address is of version 1.
+/// Refuses an attach because of its address. The error's text has a hint if the address has
+/// RabbitMQ 3's format (version 1), which an operator has to permit.
 pub(super) fn bad_address<T>(address: Option<&str>) -> Result<T, Failure> {
     let address = address.unwrap_or_default();
     let is_source = true;
@@ -85,11 +92,12 @@ pub(super) fn bad_address<T>(address: Option<&str>) -> Result<T, Failure> {
     Failure::link(INVALID_FIELD, text)
 }
 
-/// The fields of the terminus at the broker's end: the source if the client receives, and else the
-/// target.
+/// The fields of the terminus at the broker's end of a link: the source if the client receives, and
+/// otherwise the target.
 struct Terminus<'a> {
     address: Option<&'a str>,
-    /// The client asks the broker to create the node.
+    /// The client asks the broker to create the queue, or the address for direct replies, and to
+    /// choose its name.
     is_dynamic: bool,
     is_durable: bool,
     capabilities: Value<'a>,
@@ -169,12 +177,12 @@ fn resolve_target(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AccessCheck {
     Allowed,
-    /// The user's backend has yet to decide on some link.
+    /// The user's authorization backend has yet to decide on the permission for at least one link.
     Undecided,
 }
 
 impl Channel {
-    /// Creates the link for the client's attach, and takes its first step. `body` is the encoded
+    /// Creates the link for the client's attach, and starts to set it up. `body` is the encoded
     /// frame, which is kept if the attach must wait.
     pub(super) fn on_attach(
         &mut self,
@@ -216,7 +224,8 @@ impl Channel {
         self.after_step(client, attach, body, step)
     }
 
-    /// Continues the attach in the frame `body`, after its last request has ended with `result`.
+    /// Continues an attach that had to wait. `body` is its encoded frame, and `result` is the
+    /// session's answer to its last request.
     pub(super) fn resume_attach(
         &mut self,
         client: &mut Client,
@@ -227,8 +236,8 @@ impl Channel {
             unreachable!("only an attach waits for this");
         };
         let link = self.attaching_link(&attach);
-        // A conflict then means that another client was quicker to declare the queue, with other
-        // settings.
+        // If the link has declared a named queue, a conflict means that another client has just
+        // declared that queue with other settings. The link then uses the queue as it is.
         let has_declared_named_queue = link.is_declared && link.temporary_queue.is_none();
 
         let step = match result {
@@ -254,7 +263,8 @@ impl Channel {
             .expect("a detach waits for the attach")
     }
 
-    /// Acts on the result of an attach's step: waits, accepts the link, or refuses it.
+    /// Acts on the result of one step of an attach: makes the channel wait, accepts the link, or
+    /// refuses it.
     fn after_step(
         &mut self,
         client: &mut Client,
@@ -289,7 +299,8 @@ impl Channel {
         Ok(())
     }
 
-    /// Requests the next declaration that the link needs. If none is left, gives the link its role.
+    /// Takes the next step of an attach: asks the session for the next queue or binding that the
+    /// link needs. If none is left, sets the link up as an incoming or outgoing one.
     fn start_link(
         &mut self,
         client: &mut Client,
@@ -361,8 +372,8 @@ impl Channel {
         Ok(Progress::AwaitsAnswer)
     }
 
-    /// Completes `reply` with the link's terminus as it is in force, and sends it as the answer to
-    /// `attach`.
+    /// Accepts a link: completes `reply` with the source or target that the broker has actually set
+    /// up, and sends it as the answer to `attach`. An incoming link also gets its first credit.
     fn accept(&mut self, client: &mut Client, attach: &Attach<'_>, reply: Attach<'_>) {
         let Some(link) = self.links.get_mut(&attach.handle) else {
             return;
@@ -446,7 +457,8 @@ impl Channel {
         Ok(())
     }
 
-    /// Answers the client's detach, unless that was itself the answer to the broker's.
+    /// Removes the link, and answers the client's detach. Does nothing if the link is gone already,
+    /// which means that the client's detach was itself the answer to the broker's.
     pub(super) fn answer_detach(&mut self, client: &mut Client, handle: u32, closed: bool) {
         if !self.links.contains_key(&handle) {
             return;

@@ -1,5 +1,9 @@
-//! Links on which the client sends: assembles its transfers, publishes the messages, and tells it
-//! their outcomes.
+//! Links on which the client sends: assembles the transfer frames into messages, publishes the
+//! messages, and tells the client their outcomes.
+//!
+//! A *delivery* here is one message from the client, as in AMQP 1.0. A *grant* is a flow frame that
+//! gives the link new credit. The *anonymous terminus* is a target without an address, for which
+//! each message names its own destination.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -31,10 +35,11 @@ use crate::codec::performative::{
 };
 use crate::management;
 
-/// The most credit that a link gets. It gets less if its queues have no room: see [`Outflow`].
+/// The maximum credit that a link gets. It gets less if its queues have little room: see
+/// [`Outflow`].
 pub(super) const CREDIT: u32 = 4_096;
-/// The most credit before the size of a link's messages is known. RabbitMQ gives as much, so
-/// clients may rely on it.
+/// The maximum credit of a link's first grant, when the size of its messages is still unknown.
+/// RabbitMQ grants the same amount, so clients may rely on it.
 const FIRST_CREDIT: u32 = 170;
 /// The longest delivery tag (section 2.8.7).
 const TAG_LEN_MAX: usize = 32;
@@ -57,7 +62,8 @@ pub(super) enum PublishTarget {
 }
 
 impl PublishTarget {
-    /// The target with this exchange and routing key. Refuses unless the user can publish there.
+    /// Creates the target for this exchange and routing key. Fails unless the user may publish
+    /// there.
     pub(super) fn exchange(
         session: &mut Session,
         exchange: &str,
@@ -112,14 +118,14 @@ pub(super) struct IncomingLink {
     outflow: Outflow,
     /// The number of the link's deliveries that wait for their queues' confirms.
     unconfirmed: u32,
-    /// Whether a queue has got a message of this link.
+    /// Whether any message of this link has been routed to a queue.
     has_routed: bool,
     /// A delivery of which more transfers are to come, and its bytes so far.
     unfinished: Option<(Delivery, BytesMut)>,
     /// The size of the last message that came in several transfers.
     last_size: Option<u64>,
-    /// For the anonymous terminus: the tag of the last delivery, so that a detach can name its
-    /// cause.
+    /// The delivery tag of the last delivery, so that a detach can name the message that caused it.
+    /// Only kept on a link without a target address (the anonymous terminus).
     last_tag: Vec<u8>,
 }
 
@@ -198,7 +204,8 @@ impl Unconfirmed {
         self.deliveries.get_mut(position as usize)?.take()
     }
 
-    /// Forgets the oldest publishes for which the client no longer waits.
+    /// Removes the publishes at the front of `deliveries` for whose outcomes the client does not
+    /// wait.
     fn trim(&mut self) {
         while self.deliveries.front().is_some_and(Option::is_none) {
             self.deliveries.pop_front();
@@ -245,9 +252,10 @@ impl IncomingLink {
         self.target.queue()
     }
 
-    /// Grants credit if half of the last grant is used, and the queues have room for twice what is
-    /// left. Waits for the end of a delivery, because clients disagree on whether an unfinished one
-    /// counts.
+    /// Grants the client new link credit, once half of the last grant is used and the link's queues
+    /// have room for twice the remaining credit. If they lack that room, the link is noted for a
+    /// retry. No credit is granted in the middle of a delivery, because clients disagree on whether
+    /// an unfinished delivery counts.
     pub(super) fn renew_credit(&mut self, client: &mut Client, windows: &mut Windows) {
         if self.credit > self.last_grant / 2 || self.unfinished.is_some() {
             return;
@@ -280,7 +288,7 @@ impl IncomingLink {
     }
 
     pub(super) fn on_flow(&mut self, client: &mut Client, windows: &mut Windows, flow: &Flow<'_>) {
-        // A sender may give up credit by advancing its count.
+        // A sender may give up credit by advancing its delivery-count.
         if let Some(count) = flow.delivery_count
             && let Ok(unused) = u32::try_from(serial_difference(count, self.delivery_count))
         {
@@ -321,8 +329,9 @@ impl IncomingLink {
             );
         }
 
-        // A sender may count on RabbitMQ's credit, which ignores sizes, so some transfers without
-        // credit are tolerated. The connection's limits then hold the sender back.
+        // A sender may expect as much credit as RabbitMQ grants, which ignores message sizes. So
+        // transfers without credit are tolerated until `CREDIT` messages are unconfirmed. The
+        // connection's own limits slow the sender down meanwhile.
         if self.credit == 0 && self.unconfirmed >= CREDIT {
             return Failure::link(TRANSFER_LIMIT_EXCEEDED, "a transfer without link credit");
         }
@@ -372,7 +381,7 @@ impl IncomingLink {
                 return Failure::link(RESOURCE_LIMIT_EXCEEDED, text);
             }
             if bytes.is_empty() {
-                // No frame says how large the message will be.
+                // No frame says how large the message will be, so the session is told an estimate.
                 let expected_size = self.last_size.unwrap_or(size_max);
                 client.session.announce(expected_size)?;
             }
@@ -399,7 +408,8 @@ impl IncomingLink {
         Ok(Some((delivery, bytes.freeze())))
     }
 
-    /// Routes and sends a message. Returns whether a queue or a requester gets it.
+    /// Determines a message's exchange and routing key, and publishes it through the session.
+    /// Returns whether it was routed, to a queue or as a direct reply.
     fn publish(
         &mut self,
         session: &mut Session,
@@ -442,8 +452,9 @@ impl IncomingLink {
         Ok(session.publish(id, &message, Some(&mut self.outflow))?)
     }
 
-    /// Decodes and publishes a complete message. If a queue gets it, its outcome follows the
-    /// queue's confirm. Otherwise the delivery is settled at once.
+    /// Decodes and publishes a complete message. If it is routed to a queue, the client is told the
+    /// outcome when that queue has confirmed. An unroutable message is settled at once, as
+    /// `released`.
     fn on_message(
         &mut self,
         client: &mut Client,
@@ -476,7 +487,8 @@ impl IncomingLink {
             Err(failure) => return Err(failure),
         };
 
-        // The session numbers every unsettled publish, even one without a route.
+        // The session gives every unsettled publish a sequence number, even an unroutable one, so
+        // each needs a slot in `unconfirmed`.
         if !delivery.is_settled {
             let mut awaited = None;
             if is_routed {
@@ -492,7 +504,8 @@ impl IncomingLink {
         if is_routed {
             self.has_routed = true;
         } else if self.has_routed && self.queue().is_some() {
-            // The metadata can show the deletion before the session's event tells of it.
+            // The link's queue was deleted. Routing can notice that before `Event::QueueGone`
+            // arrives.
             return Err(Failure::Link(queue_deleted()));
         } else {
             delivery.settle(client, channel, State::RELEASED);
@@ -500,9 +513,9 @@ impl IncomingLink {
         Ok(())
     }
 
-    /// Handles a publish that the session has refused. Rejects only the delivery where that is
-    /// possible. Fails the link if its target is gone, the user lacks a permission, or the client
-    /// waits for no outcome.
+    /// Handles a publish that the session has refused. Where possible, only the delivery is
+    /// rejected. The whole link fails if its target is gone, if the user lacks a permission, or if
+    /// the delivery is pre-settled, so that the client would not see a rejection.
     fn on_refused(
         &self,
         client: &mut Client,
@@ -563,8 +576,8 @@ fn settle(client: &mut Client, channel: u16, range: DeliveryRange, state: State<
     client.send(channel, &disposition);
 }
 
-/// Settles a delivery that a queue has not taken. It is released if the queue was deleted, and
-/// otherwise rejected with the queue's name and the reason.
+/// Tells the client that a queue has refused its delivery `id`. The outcome is `released` if the
+/// queue was deleted. Otherwise it is `rejected`, with the queue's name and the reason.
 fn settle_refused(client: &mut Client, channel: u16, id: u32, cause: NackCause) {
     let range = DeliveryRange::single(id);
     let (NackCause::Full(group) | NackCause::Unavailable(group)) = cause else {
@@ -621,8 +634,8 @@ impl Channel {
     }
 
     /// Calls `assemble` on the incoming link with this handle. If that yields a complete message,
-    /// publishes it, or performs it as a request to the management node. A fault of the link
-    /// detaches it. An error ends the channel.
+    /// the message is published, or executed as a request if the link goes to the management node.
+    /// A failure that concerns only the link detaches the link. A returned error ends the channel.
     pub(super) fn receive(
         &mut self,
         client: &mut Client,
@@ -682,7 +695,8 @@ impl Channel {
         handle: u32,
         payload: &Bytes,
     ) -> Result<(), Fault> {
-        // Arguments are as large at most as in AMQP 0-9-1, where they are in one frame.
+        // Limit a request to the size of one frame, so that its arguments are no larger than they
+        // can be in AMQP 0-9-1.
         check_size(payload.len(), client.session.limits().frame_max.into())?;
         client.session.add_work(REQUEST_STEPS);
         let reply_handle = self.find_reply_link(client, handle)?;
@@ -713,8 +727,8 @@ impl Channel {
         }
     }
 
-    /// Settles the deliveries that their queues have answered. Accepted ones with consecutive ids
-    /// share a disposition.
+    /// Sends dispositions for the client's deliveries that their queues have confirmed or refused.
+    /// Accepted deliveries with consecutive ids share one disposition.
     pub(super) fn send_outcomes(&mut self, client: &mut Client) {
         let channel = self.windows.channel;
         let unconfirmed = &mut self.unconfirmed;

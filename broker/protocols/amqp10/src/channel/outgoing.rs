@@ -5,8 +5,12 @@
 //!                                 └▶ Event::Granted ─▶ waits for those transfers ─▶ flow that answers drain or echo
 //! ```
 //!
-//! The queue enforces a link's credit. Deliveries that it has made before it heard of a lower one
-//! are still sent, as the standard allows (section 2.6.10).
+//! The queue enforces a link's credit. If the client lowers the credit, the deliveries that the
+//! queue made before it learned of that are still sent, as the standard allows (section 2.6.10).
+//!
+//! A client's flow is *in force* once its credit has been applied to the link and passed on to the
+//! queue. The *client's window* is the number of transfer frames that the client still accepts on
+//! the channel.
 
 use std::collections::VecDeque;
 
@@ -38,7 +42,8 @@ pub(super) enum Feed {
         /// The encoded map of the filters in force, or empty.
         filter: Bytes,
     },
-    /// Direct replies, which arrive as long as the registration exists.
+    /// Direct reply-to: replies that go straight to this link, without a queue, as long as the
+    /// registration exists.
     Replies(Registration),
     /// The answers of the management node.
     Management,
@@ -63,22 +68,24 @@ pub(super) struct OutgoingLink {
     pub(super) is_settled: bool,
     /// The size in bytes of the largest message that the client accepts.
     size_max: Option<u64>,
-    /// The serial number that counts the link's deliveries, and the credit that drains have used.
+    /// The link's delivery-count: a serial number that advances with each delivery, and by the
+    /// unused credit at a drain.
     delivery_count: u32,
     /// How many more deliveries the client accepts.
     credit: u32,
-    /// How many of the queue's deliveries were passed on. Unlike `delivery_count`, a drain does not
-    /// advance it.
+    /// How many of the queue's deliveries were sent to the client. Unlike `delivery_count`, a drain
+    /// does not advance it.
     forwarded_count: u64,
     /// How many of the link's messages wait for the client's window.
     unsent: u32,
-    /// The client's last flow, until it is in force. It waits while there is a `pending_answer`.
+    /// The client's latest flow, if it is not applied yet. It waits while there is a
+    /// `pending_answer`.
     pending_flow: Option<ClientFlow>,
-    /// The answer to the flow that is in force, until it is sent.
+    /// The answer that the last applied flow has asked for with drain or echo, until it is sent.
     pending_answer: Option<FlowAnswer>,
     has_had_flow: bool,
-    /// Whether this is the queue's single active consumer. `None` for other kinds of queues, and
-    /// until the queue has said so.
+    /// Whether this link is its queue's single active consumer. `None` unless the queue is a quorum
+    /// queue with a single active consumer, and until the queue has reported the state.
     is_active: Option<bool>,
     /// The value of `is_active` that the client was last told.
     reported_active: Option<bool>,
@@ -150,8 +157,8 @@ pub(super) struct Transfers {
     /// Messages that wait for the client's window, with their links' handles. They count as output
     /// that the client has not read.
     unsent: VecDeque<(u32, Unsent)>,
-    /// The session's delivery tag of the last message from a queue. The client's 32-bit delivery
-    /// ids are expanded to the tags near it.
+    /// The session's 64-bit delivery tag of the last message from a queue. A 32-bit delivery id
+    /// from the client is converted to the nearest tag that matches it.
     last_tag: u64,
 }
 
@@ -185,7 +192,8 @@ impl OutgoingLink {
         }
     }
 
-    /// Handles the client's flow. It replaces one that is not in force yet, but keeps its echo.
+    /// Handles a flow from the client. If an earlier flow is not applied yet, the new one replaces
+    /// it, but inherits its request for an echo.
     pub(super) fn on_flow(&mut self, client: &mut Client, windows: &Windows, flow: &Flow<'_>) {
         self.has_had_flow = true;
         self.pending_flow = Some(ClientFlow {
@@ -209,8 +217,9 @@ impl OutgoingLink {
         self.is_active = Some(is_active);
     }
 
-    /// Sends the flows that are due, which never overtake the link's transfers, and puts the
-    /// client's last flow in force.
+    /// Sends the answer to a drain or echo once it is due, and then applies the client's latest
+    /// flow. Also reports a change of the single active consumer. These flows wait until all of the
+    /// link's messages are sent, so that they never overtake a transfer.
     fn process_flows(&mut self, client: &mut Client, windows: &Windows) {
         loop {
             if let Some(answer) = self.pending_answer {
@@ -239,7 +248,7 @@ impl OutgoingLink {
         }
     }
 
-    /// Puts the client's flow in force, and passes the new credit on to the link's queue.
+    /// Applies the client's flow to the link, and passes the new credit on to the link's queue.
     fn apply_flow(&mut self, session: &mut Session, flow: ClientFlow) {
         if let Some(credit) = flow.credit {
             // Deliveries that the client had not seen yet have used a part of its credit.
@@ -286,7 +295,7 @@ impl OutgoingLink {
         windows.send_flow(client, flow);
     }
 
-    /// Whether credit is left after the messages that wait already.
+    /// Whether the link has credit for one more message, beyond those that already wait to be sent.
     fn has_credit(&self) -> bool {
         self.credit > self.unsent
     }
@@ -370,7 +379,8 @@ impl OutgoingLink {
     }
 }
 
-/// The delivery id for a delivery tag of the session: the tag less one, cut to 32 bits.
+/// Converts the session's delivery tag to an AMQP 1.0 delivery id: the tag minus one, truncated to
+/// 32 bits.
 fn delivery_id(tag: u64) -> u32 {
     tag.wrapping_sub(1) as u32
 }
@@ -429,8 +439,8 @@ impl Channel {
         };
 
         let result = match message {
-            // A slice would keep all the deliveries that have arrived with this one, and those are
-            // not counted.
+            // Copy the payload of a delivery that has to wait. A slice would keep the buffer of all
+            // deliveries that arrived with it, and that memory is not counted.
             Unsent::Delivery(mut delivery) if !is_window_open => {
                 delivery.payload = Bytes::copy_from_slice(&delivery.payload);
                 Ok(Some(Unsent::Delivery(delivery)))
@@ -478,7 +488,8 @@ impl Channel {
         result
     }
 
-    /// Changes a consumer's link, and sends the flows that are then due.
+    /// Applies `change` to the outgoing link of this consumer, and sends the flows that are then
+    /// due.
     pub(super) fn update_consumer_link(
         &mut self,
         client: &mut Client,
@@ -490,7 +501,8 @@ impl Channel {
         }
     }
 
-    /// Changes the outgoing link with this handle, and sends the flows that are then due.
+    /// Applies `change` to the outgoing link with this handle, and sends the flows that are then
+    /// due.
     fn update_link(
         &mut self,
         client: &mut Client,
@@ -503,7 +515,8 @@ impl Channel {
         }
     }
 
-    /// The outgoing link with credit that `is_wanted` selects by its name and feed.
+    /// Finds an outgoing link that has credit, and that `is_wanted` accepts by its name and the
+    /// source of its messages.
     fn find_with_credit(&self, is_wanted: impl Fn(&str, &Feed) -> bool) -> Option<&OutgoingLink> {
         self.links.values().find_map(|link| match &link.role {
             Role::Outgoing(outgoing)
@@ -515,7 +528,8 @@ impl Channel {
         })
     }
 
-    /// Sends a direct reply. Without credit, it is dropped.
+    /// Sends a direct reply on the link that it is addressed to. The reply is dropped if that link
+    /// has no credit or is gone.
     pub(super) fn on_reply(
         &mut self,
         client: &mut Client,
@@ -531,8 +545,9 @@ impl Channel {
         self.send_message(client, link.handle, Unsent::Reply(accepted))
     }
 
-    /// Returns the handle of the link that carries the answer to a management request on the link
-    /// `handle`: the outgoing link with the same name. Fails if that cannot take an answer.
+    /// Finds the link for the answer to a management request that has arrived on the link `handle`.
+    /// It is the outgoing link with the same name. Returns its handle, or fails if it has no credit
+    /// or too much output waits for the client.
     pub(super) fn find_reply_link(&self, client: &mut Client, handle: u32) -> Result<u32, Fault> {
         let pair_name = &self.links[&handle].name;
         let compared_bytes = self.links.len() * pair_name.len();
@@ -576,7 +591,8 @@ impl Channel {
         }
         let state = match disposition.state {
             Some(state) => state,
-            // This is the default outcome, which the attach has announced.
+            // A delivery that is settled without an outcome gets `released`, the default outcome
+            // that the broker's attach has announced.
             None if disposition.settled => State::RELEASED,
             None => return Ok(()),
         };

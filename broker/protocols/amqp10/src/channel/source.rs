@@ -1,4 +1,5 @@
-//! The source of an outgoing link: what its address, its filters and the link's properties ask for.
+//! Sets up the source of an outgoing link, as its address, filters and properties ask: a consumer
+//! on a queue, direct replies, or the management node's answers.
 
 use bytes::{Bytes, BytesMut};
 use warren_machines::client::ChannelId;
@@ -26,7 +27,8 @@ const OUTCOMES: [&str; 4] = [
     Modified::NAME,
 ];
 
-/// Whether the link is for direct replies.
+/// Whether the attach asks for a link that receives direct replies: one that is pre-settled, and
+/// whose dynamic source has the capability `rabbitmq:volatile-queue`.
 pub(super) fn wants_replies(attach: &Attach<'_>) -> bool {
     let is_volatile = |source: Source<'_>| {
         source.dynamic && has_capability(source.capabilities, "rabbitmq:volatile-queue")
@@ -36,8 +38,9 @@ pub(super) fn wants_replies(attach: &Attach<'_>) -> bool {
         && attach.source.is_some_and(is_volatile)
 }
 
-/// Starts to get messages for a link, from `queue` or else from its address. Sets the address of a
-/// link for direct replies.
+/// Opens the source of an outgoing link's messages. For a consumer, the queue is `queue` if that is
+/// given, and otherwise the one that `address` names. For direct replies, `address` is set to the
+/// generated reply address.
 pub(super) fn open(
     session: &mut Session,
     channel: ChannelId,
@@ -108,7 +111,7 @@ fn consume_queue(
         wanted if kind == Kind::Stream => {
             Writer::collect(|out| out.map(|map| apply_filters(wanted, &mut consume, map)))
         }
-        // Only streams filter. The empty map tells the client so.
+        // Only streams support filters. The empty map tells the client that none is applied.
         _ => Writer::collect(|out| out.map(|_| {})),
     };
 
@@ -121,8 +124,8 @@ fn consume_queue(
     })
 }
 
-/// Adds the `wanted` filters of a stream to `consume`, and writes those that are supported to the
-/// map `in_force`. The client gets that map, and so notices which are left out.
+/// Adds the supported ones of the `wanted` stream filters to `consume`, and also writes them to the
+/// map `in_force`. The client gets that map, and so notices which filters were left out.
 fn apply_filters(wanted: Value<'_>, consume: &mut Consume, in_force: &mut Writer<'_>) {
     let mut expressions: Vec<Value<'_>> = Vec::new();
     for (key, value) in wanted.pairs() {

@@ -12,7 +12,7 @@ use crate::codec::fault::WINDOW_VIOLATION;
 use crate::codec::performative::{Begin, Flow};
 
 /// The size of the incoming window, in transfer frames. The window only serves to stop clients
-/// during an alarm, and should not hold back a link that has credit.
+/// during a memory or disk alarm, and should not hold back a link that has credit.
 const WINDOW: u32 = CREDIT;
 
 /// The incoming and outgoing windows of one channel. All counts are in transfer frames.
@@ -22,7 +22,7 @@ pub(super) struct Windows {
     /// The transfer-id of the client's next transfer.
     next_incoming_id: u32,
     /// How many more transfers the broker accepts. Closing the window does not reset this, because
-    /// those transfers may be on their way when an alarm begins.
+    /// the client may already have sent those transfers when an alarm begins.
     incoming: u32,
     /// The client is told a window of 0, because of an alarm.
     is_closed: bool,
@@ -84,7 +84,8 @@ impl Windows {
         client.send(self.channel, &flow);
     }
 
-    /// Takes the client's windows from its flow, less the transfers that it had not seen yet.
+    /// Updates the client's windows from its flow. Transfers that the client had not yet received
+    /// when it sent the flow are subtracted from its incoming window.
     pub(super) fn on_flow(&mut self, flow: &Flow<'_>) -> Result<(), Fault> {
         let sent = self.next_outgoing_id;
         let seen = flow.next_incoming_id.unwrap_or(0);
@@ -97,7 +98,8 @@ impl Windows {
         Ok(())
     }
 
-    /// Counts a transfer frame with a payload of `len` bytes.
+    /// Counts a transfer frame from the client, with a payload of `len` bytes, against the incoming
+    /// window. Fails if the window is used up.
     pub(super) fn on_transfer(&mut self, client: &mut Client, len: usize) -> Result<(), Fault> {
         if self.incoming == 0 {
             let text = "a transfer beyond the incoming window";
@@ -108,8 +110,8 @@ impl Windows {
         self.remote_outgoing = self.remote_outgoing.saturating_sub(1);
         self.update(client);
 
-        // Windows count frames of any size, so they do not bound what a client that ignores an
-        // alarm can still send.
+        // Windows count frames of any size, so they do not bound the bytes that a client can still
+        // send during an alarm. Count those bytes, and stop reading when they are too many.
         if self.is_closed {
             client.bytes_despite_alarm += len;
         } else {
@@ -121,8 +123,8 @@ impl Windows {
         Ok(())
     }
 
-    /// Closes the incoming window during an alarm. Otherwise renews it when half of it is used.
-    /// Tells the client of any change.
+    /// Closes the incoming window during a memory or disk alarm. Otherwise reopens it, or restores
+    /// its full size when half of it is used. Tells the client of any change.
     pub(super) fn update(&mut self, client: &mut Client) {
         if client.session.is_alarmed() {
             if self.is_closed {

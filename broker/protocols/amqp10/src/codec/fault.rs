@@ -16,7 +16,8 @@ pub const ILLEGAL_STATE: &str = "amqp:illegal-state";
 pub const INTERNAL_ERROR: &str = "amqp:internal-error";
 /// A field of a frame has an invalid value.
 pub const INVALID_FIELD: &str = "amqp:invalid-field";
-/// The peer has used a frame in a way that is not allowed, such as to open a foreign vhost.
+/// The peer has used a frame in a way that is not allowed, such as to open a vhost to which it has
+/// no access.
 pub const NOT_ALLOWED: &str = "amqp:not-allowed";
 /// The queue or exchange does not exist.
 pub const NOT_FOUND: &str = "amqp:not-found";
@@ -45,7 +46,8 @@ pub const MESSAGE_SIZE_EXCEEDED: &str = "amqp:link:message-size-exceeded";
 /// The peer has sent more messages than the link's credit allows.
 pub const TRANSFER_LIMIT_EXCEEDED: &str = "amqp:link:transfer-limit-exceeded";
 
-/// The maximum length of a description in bytes, with which an error fits into the smallest frame.
+/// The maximum length of an error's description in bytes. With it, the error fits into the smallest
+/// frame size that a peer may set.
 const TEXT_LEN_MAX: usize = 380;
 
 /// Why a delivery is rejected, or a link, session or connection ends.
@@ -65,7 +67,7 @@ impl Fault {
         Self { condition, text }
     }
 
-    /// The fault as a performative carries it.
+    /// Converts the fault to the `error` field of a performative such as detach, end or close.
     pub fn error(&self) -> Error<'_> {
         Error {
             condition: Symbol(self.condition),

@@ -79,7 +79,7 @@ fields! {
     Symbol<'a> { Value::Symbol(text) | Value::String(text) => Symbol(text) }
 }
 
-/// A field of any type is [checked](Value::check).
+/// A field that may have any type is only [checked](Value::check) for being well-formed.
 impl<'a> Field<'a> for Value<'a> {
     #[inline]
     fn read(value: Self, _: &'static str) -> Result<Self, value::Error> {

@@ -1,4 +1,5 @@
-//! Encodes requests to the store, the inbox and other queues, and decodes their answers.
+//! Encodes a connection's requests to the MQTT store, the node's inbox and other queues, and
+//! decodes their answers.
 
 use warren_cluster::GroupId;
 use warren_machines::auth::{Principal, Rights};
@@ -12,9 +13,9 @@ use crate::names::user_digest;
 use crate::wire::{Status, answer::Kind as Answer, request::Kind as QueueRequest};
 
 impl Connection {
-    /// Sends a request and its message to the queue with this group id. `mqtt.proto` says which
-    /// [`Expect`] suits it. The connection has [checked](warren_session::session::Session::check)
-    /// the permissions for it.
+    /// Sends a request and its message to the queue with this group id. `mqtt.proto` says whether
+    /// the request gets an answer or a confirm, which decides the [`Expect`]. The caller must have
+    /// [checked](warren_session::session::Session::check) the permissions for the request.
     pub(super) fn call(
         &mut self,
         group: GroupId,

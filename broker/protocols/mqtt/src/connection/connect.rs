@@ -1,4 +1,8 @@
-//! CONNECT and DISCONNECT: the login, the virtual host, and the client's session in the store.
+//! CONNECT and DISCONNECT: the login, the virtual host, and the client's session in the MQTT store.
+//!
+//! A *job* is a packet in progress, whose handler runs again from its beginning after each answer.
+//! A client id's *owner* is the connection that is using it. A *hold* is the store's record that an
+//! MQTT session uses a queue.
 
 use bytes::Bytes;
 use warren_machines::auth::{
@@ -23,13 +27,13 @@ use crate::wire::{
     self as mqtt, Hold, Status, WillLease, answer::Kind as Answer, request::Kind as QueueRequest,
 };
 
-/// How long a client waits for the previous owner of its id to end in order. Only an owner whose
-/// node is frozen or cut off needs longer than two commits.
+/// How long a client waits for the previous connection with its client id to end in order. Only a
+/// connection whose node is frozen or cut off needs longer than two commits.
 const TAKEOVER_MS: u64 = 2_000;
 
-/// A client keeps its place among those that are being let in while its first SUBSCRIBE is
-/// answered, if that comes within this time. Otherwise all of a fleet could wait for their bindings
-/// at once.
+/// A listener admits only so many new clients at a time. A client keeps its place until its first
+/// SUBSCRIBE is answered, if that comes within this time after CONNACK. Otherwise a whole fleet of
+/// devices could wait for their bindings at once.
 const FIRST_PACKET_MS: u64 = 500;
 
 /// The session's heartbeat interval for each second of keep alive. The session gives up after two
@@ -40,20 +44,21 @@ const HEARTBEAT_MS_PER_KEEP_ALIVE_S: u64 = 750;
 #[derive(Default)]
 pub(super) struct Connecting {
     will: Option<Publish>,
-    /// Whether the job has run before.
+    /// Whether the handler of the CONNECT has run before.
     has_begun: bool,
     /// The properties for CONNACK.
     properties: Properties,
     /// The store has said that the session is another user's.
     is_foreign: bool,
-    /// The request that the store has got.
+    /// The Connect request that was sent to the store.
     attempt: Option<mqtt::Connect>,
     /// The store's answer, once it has made this connection the owner of the client id.
     connected: Option<mqtt::Connected>,
 }
 
 impl Connection {
-    /// Checks a CONNECT, and asks the session for the login. The rest is [a job](Self::connect).
+    /// Checks a CONNECT, and asks the session for the login. [The rest](Self::connect) follows when
+    /// the login has succeeded.
     pub(super) fn on_connect(&mut self, connect: Connect) -> Result<(), Fault> {
         let mut properties = self.negotiate(&connect);
         if let Some(method) = &connect.properties.authentication_method {
@@ -266,7 +271,8 @@ impl Connection {
         self.session.end(End::AnswerLate);
     }
 
-    /// The job of a CONNECT, once the channel is open.
+    /// Handles a CONNECT after the login: takes the client id in the store, resumes the session's
+    /// queues and subscriptions, and sends CONNACK. Runs again from its beginning after each wait.
     pub(super) fn connect(
         &mut self,
         connecting: &mut Connecting,
@@ -275,8 +281,8 @@ impl Connection {
         if let Some(fault) = progress.failure.take() {
             return Err(fault.into());
         }
-        // A client may have given up on this node and connected to another one. The turn's end
-        // shows if it has hung up.
+        // A client may have given up on this node and connected to another one. Yielding once lets
+        // the session notice that it has hung up, before the client id is taken over.
         if !connecting.has_begun {
             connecting.has_begun = true;
             return Err(Stop::Wait(Awaits::Time(0)));
@@ -316,8 +322,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Replaces or drops the session's holds on queues that were deleted, and deletes the queues in
-    /// `found` that the session has not adopted.
+    /// Brings the list of the queues that the session uses (`holds`) up to date: replaces or drops
+    /// those that were deleted. Then deletes the imported queues in `found` that the session has
+    /// not adopted.
     fn reconcile_holds(
         &mut self,
         holds: &mut Vec<Hold>,
@@ -359,7 +366,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Makes this connection the owner of its client id.
+    /// Asks the store to make this connection the owner of its client id, and returns the session's
+    /// state. Declares the store first if it is missing.
     fn take_client_id(
         &mut self,
         connecting: &mut Connecting,
@@ -451,7 +459,8 @@ impl Connection {
         })
     }
 
-    /// Checks that the user may publish the will now, and remembers its routing key for reviews.
+    /// Checks that the user may publish the will now, and remembers its routing key for later
+    /// checks of that permission.
     fn accept_will(&mut self, will: &Message<'_>) -> Result<(), Stop> {
         self.session
             .check(Need::Publish(&will.exchange, Some(&will.routing_key)))?;
@@ -483,8 +492,9 @@ impl Connection {
         Ok(true)
     }
 
-    /// The [imported](super::imported) queues that have the names of this client's. Whoever gets
-    /// the client id can read them, or have them deleted.
+    /// Finds the queues [imported from RabbitMQ](super::imported) that have the names of this
+    /// client's session queues. Checks the user's permissions for them, because whoever gets the
+    /// client id can read them, or have them deleted.
     fn find_queues(&mut self) -> Result<Vec<Hold>, Stop> {
         let catalog = self.session.catalog();
         let mut found = Vec::new();
@@ -563,7 +573,8 @@ impl Connection {
     }
 
     /// Cancels the will if its user has lost the permission for it since CONNECT, was deleted, or
-    /// has a token that has expired. A lease that has lapsed counts only when the will is due.
+    /// has a token that has expired. That a remote backend has confirmed no permission for too long
+    /// only cancels the will once the connection has ended.
     pub(super) fn review_will(&mut self) {
         let Some(key) = self.client.will.clone() else {
             return;

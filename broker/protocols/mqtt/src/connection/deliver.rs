@@ -4,6 +4,11 @@
 //! The connection matches each message with its own subscriptions, which gives the identifiers and
 //! the retain flag. The QoS and the packet id of a message from the store are the store's, so every
 //! later connection uses the same. With QoS 2, PUBREL waits until the store has heard of PUBREC.
+//!
+//! The *store* is the hidden queue with the virtual host's persistent sessions. The *inbox* is the
+//! queue through which this node's clean sessions get their messages, in batches that are called
+//! *rounds*. A *settlement* is the connection's report to the store of what the client has
+//! acknowledged. The *window* is the number of deliveries that the client may have unacknowledged.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -29,28 +34,30 @@ use crate::wire::{
 pub(super) const WINDOW_MAX: u16 = 4_096;
 const _: () = assert!(WINDOW_MAX as u64 + SESSION_IDS <= u16::MAX as u64);
 
-/// A settlement takes up to two commits to reach the store, and its deliveries one more to come
-/// back. So that the client does not wait for those, the store sends ahead of its window by this
-/// many times what it has last settled, up to a limit.
+/// The store sends deliveries beyond the client's window: this many times the number that the
+/// connection has last reported as finished, up to a limit. Without that the client would have to
+/// wait, because a report takes up to two commits to reach the store, and the next deliveries one
+/// more to come back.
 const READ_AHEAD: usize = 4;
 
 /// The most deliveries that the store sends ahead of the client's window.
 const READ_AHEAD_MAX: usize = 8_192;
 
-/// While this much waits for the socket, further messages are not encoded.
+/// While this many bytes wait for the socket, further messages are not encoded.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
 /// The estimated memory of a waiting message without its payload.
 pub(super) const WAITING_BYTES: usize = 128;
 
-/// The estimated memory of a lookup or a topic alias, with its text.
+/// The estimated memory of a search for retained messages or of a topic alias, with its text.
 pub(super) const TEXT_BYTES: usize = 512;
 
 /// The state of a connection's outgoing messages.
 #[derive(Default)]
 pub(super) struct Deliveries {
     waiting: VecDeque<Waiting>,
-    /// The next message waits for room in the window.
+    /// Whether the next message waits because the client has as many unacknowledged deliveries as
+    /// it may.
     is_stalled: bool,
     /// The deliveries with QoS 1 or 2 that are not complete, by their packet ids.
     in_flight: BTreeMap<u16, InFlight>,
@@ -81,19 +88,20 @@ struct Backlog {
     passed_on: u64,
     /// What the store has yet to be told.
     settle: Settle,
-    /// Set while the store has not answered a settlement: the deliveries whose PUBRELs wait for
-    /// that.
+    /// Set while the store has not answered the last `Settle` request: the numbers of the
+    /// deliveries whose PUBRELs wait for that answer.
     asked: Option<Vec<u64>>,
-    /// Whether a [doubtful](Handout::is_id_doubtful) packet id was released, so that a PUBCOMP may
-    /// come before its PUBREC.
+    /// Whether PUBREL was sent for a packet id that the client [may hold from before a
+    /// restore](Handout::is_id_doubtful). A PUBCOMP may then come before the PUBREC with the same
+    /// id.
     has_doubted: bool,
 }
 
 /// A message that is not sent yet, mostly as its publish payload.
 pub(super) enum Waiting {
-    /// From the inbox.
+    /// A message for a clean session, from the node's inbox.
     Live(Bytes),
-    /// From a lookup for this subscription.
+    /// A retained message for this new subscription of a clean session.
     Retained(Bytes, Subscription),
     /// From the session's backlog in the store.
     Stored(Bytes, Handout),
@@ -108,13 +116,13 @@ struct InFlight {
     origin: Origin,
 }
 
-/// Who has to hear of a delivery's end.
+/// Who has to be told when the client has acknowledged or rejected a delivery.
 #[derive(Clone, Copy)]
 enum Origin {
     Nobody,
-    /// The store, by this number.
+    /// The store, which knows the delivery by this number.
     Store(u64),
-    /// A queue, by this delivery tag.
+    /// A queue, which knows the delivery by this delivery tag.
     Queue(u64),
 }
 
@@ -123,7 +131,7 @@ enum Origin {
 enum Awaits {
     PubAck,
     PubRec,
-    /// The store's answer to the PUBREC.
+    /// The store's confirmation that it has recorded the PUBREC.
     Store,
     PubComp,
 }
@@ -182,7 +190,8 @@ impl Deliveries {
         self.in_flight.len()
     }
 
-    /// The memory without that of messages, which the session counts as untaken.
+    /// The estimated memory in bytes, without the waiting messages, which the session counts
+    /// separately.
     pub(super) fn memory(&self) -> usize {
         self.aliases.len() * TEXT_BYTES + self.in_flight.len() * 2 * size_of::<InFlight>()
     }
@@ -214,8 +223,9 @@ impl Connection {
         self.add_waiting(Waiting::Queued(Box::new(delivery)));
     }
 
-    /// Takes a delivery from the store, which may be a repeat, or come after one that a peer link
-    /// has lost.
+    /// Takes a delivery from the store. For a persistent session, ignores a repeat, and asks for a
+    /// resend if an earlier delivery was lost between two nodes. For a clean session, the delivery
+    /// is a retained message.
     pub(super) fn on_stored(&mut self, delivery: Delivery) {
         let Some(backlog) = &mut self.deliveries.backlog else {
             self.retained.add_part(&delivery);
@@ -230,8 +240,9 @@ impl Connection {
         }
     }
 
-    /// Takes messages from the inbox. They can wait nowhere else, so a client that is too far
-    /// behind loses them.
+    /// Takes the messages at the positions `picks` of a batch from the node's inbox. They can wait
+    /// nowhere else, so a client that is too far behind loses those with QoS 0, and is disconnected
+    /// for one with a higher QoS.
     pub(super) fn on_round(&mut self, round: &Round, picks: &[u32]) -> Result<(), Fault> {
         let mut qos_max = None;
         for payload in picks.iter().map(|pick| &round.messages[*pick as usize]) {
@@ -246,8 +257,8 @@ impl Connection {
             } else if Stored::decode(payload).is_ok_and(|stored| !stored.persistent) {
                 Some(Qos::AtMostOnce)
             } else {
-                // The client's filters may be so costly that the turn is over before the round is.
-                // Then the worst case is assumed, without matching.
+                // Matching the client's filters may use up the session's work budget before the
+                // batch is done. Then the highest possible QoS is assumed, without matching.
                 Some(*qos_max.get_or_insert_with(|| self.subscriptions.qos_max()))
             };
             match qos {
@@ -278,8 +289,8 @@ impl Connection {
             && !is_subscribing
     }
 
-    /// Takes the next message for the client. Retained ones go first, so this is `None` while a
-    /// lookup needs its next page.
+    /// Takes the next message for the client. Retained ones go first, so this is `None` while the
+    /// next page of those has to be fetched from the store.
     fn next_message(&mut self) -> Option<Waiting> {
         if self.retained.is_empty() {
             self.deliveries.waiting.pop_front()
@@ -288,8 +299,8 @@ impl Connection {
         }
     }
 
-    /// Writes waiting messages as far as the client's window and the turn allow, and then reports
-    /// to the statistics and to the store.
+    /// Writes waiting messages as far as the client's window and the session's work budget allow.
+    /// Then updates the statistics, and reports acknowledgements to the store.
     pub(super) fn send_deliveries(&mut self) {
         self.write_waiting();
         self.free_empty_lists();
@@ -297,7 +308,8 @@ impl Connection {
         self.send_settlement();
     }
 
-    /// Writes waiting messages until the window or the output is full, or the turn is over.
+    /// Writes waiting messages until the client's window or the output is full, or the session's
+    /// work budget is used up.
     fn write_waiting(&mut self) {
         // All messages share one buffer for their topics.
         let mut topic = String::new();
@@ -328,8 +340,8 @@ impl Connection {
         }
     }
 
-    /// Puts a message back for which the client's window has no room, and stops the deliveries
-    /// until one is acknowledged.
+    /// Puts a message back because the client has as many unacknowledged deliveries as it may, and
+    /// stops delivering until one is acknowledged.
     fn stall(&mut self, message: Waiting) {
         self.deliveries.is_stalled = true;
         if matches!(message, Waiting::Retained(..)) {
@@ -372,8 +384,8 @@ impl Connection {
         self.session.count_deliveries(self.channel, group, counts);
     }
 
-    /// Tells the store what has become of its deliveries, and gives it new credit. Only one
-    /// settlement is on its way at a time.
+    /// Tells the store which of its deliveries the client has acknowledged or rejected, and gives
+    /// the store new credit. Only one such request is on its way at a time.
     fn send_settlement(&mut self) {
         let Some(backlog) = &mut self.deliveries.backlog else {
             return;
@@ -455,7 +467,8 @@ impl Connection {
     }
 
     /// Finds the subscriptions for which the client gets a message with the routing key `key`.
-    /// `source` is the queue that it has come from, if any. Also returns the cost in steps.
+    /// `source` is the queue that the message has come from, if any. Also returns the cost of the
+    /// search, in units of the session's work budget.
     fn match_subscriptions(
         &self,
         message: &Waiting,
@@ -588,7 +601,8 @@ impl Connection {
         }
     }
 
-    /// Records that a message no longer waits, and returns who has to hear of its end.
+    /// Records that a message has left the waiting list, and returns who has to be told when it is
+    /// acknowledged.
     fn record_passed_on(&mut self, message: Waiting) -> Origin {
         match message {
             Waiting::Stored(_, handout) => {
@@ -769,7 +783,8 @@ impl Connection {
         self.send(&Packet::PubRel(packet_id_of(number), Code::SUCCESS));
     }
 
-    /// Takes the store's answer to a settlement.
+    /// Takes the store's answer to a `Settle` request, and sends the PUBRELs that have waited for
+    /// it.
     pub(super) fn on_settled(&mut self, answer: &Answer) -> Result<(), Fault> {
         if *answer != Status::Done.into() {
             return Err(taken_over());
@@ -784,9 +799,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Drops the waiting messages when the session ends, and sends the last settlement, by which
-    /// the store takes back what it has sent ahead. Queues take their messages back when they hear
-    /// of the end.
+    /// Drops the waiting messages when the connection ends. Sends the store a last `Settle`, by
+    /// which it takes back the deliveries that the client has not got. Other queues take their
+    /// messages back when they hear of the connection's end.
     pub(super) fn end_deliveries(&mut self) {
         let Deliveries {
             waiting, backlog, ..

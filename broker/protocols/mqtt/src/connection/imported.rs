@@ -1,4 +1,4 @@
-//! A session that has come from RabbitMQ, as queues with bindings.
+//! An MQTT session that was imported from RabbitMQ, where it consists of queues with bindings.
 //!
 //! At its first CONNECT the bindings become subscriptions in the store. The session goes on
 //! consuming the queues, with QoS 1 at most, and they are deleted with it.
@@ -68,8 +68,8 @@ impl Connection {
         found
     }
 
-    /// Turns the bindings of the session's own queues into subscriptions, and then removes them one
-    /// by one.
+    /// Turns the bindings of the session's imported queues into subscriptions in the store, and
+    /// then removes the bindings one by one.
     pub(super) fn adopt_bindings(
         &mut self,
         connected: &mut mqtt::Connected,
@@ -91,7 +91,7 @@ impl Connection {
         let Some(last) = bindings.pop() else {
             return Ok(());
         };
-        // Each binding is a step of its own, which may have its requests.
+        // The limit on the number of requests applies to each binding separately.
         progress.requests = 0;
         Err(self.change_binding(last, BindingChange::Unbind, progress))
     }

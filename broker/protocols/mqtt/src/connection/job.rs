@@ -1,4 +1,6 @@
-//! A job: a packet whose answer needs requests to queues, the metadata or the user's backend.
+//! A *job* is the handling of a packet whose answer needs requests to queues, the metadata or the
+//! user's authentication backend. A connection has at most one. A job's *step* is a CONNECT, a
+//! PUBLISH, or one filter of a SUBSCRIBE or an UNSUBSCRIBE.
 //!
 //! A job's function compares what should be with what is, starts the first request that is missing,
 //! and stops. After the answer it runs again from its beginning. So it also copes with all that
@@ -14,13 +16,15 @@ use super::{Connection, JOB, refusal_fault, taken_over};
 use crate::codec::{Code, Fault, Publish};
 use crate::wire::{Status, answer::Kind as Answer, request::Kind as QueueRequest};
 
-/// The most requests for one step. More are only needed if something keeps undoing them.
+/// The most requests to the session for one CONNECT or one filter. More are only needed if
+/// something keeps undoing them.
 const REQUESTS_MAX: u8 = 32;
 
-/// The longest pause before a job looks again at something of which it is not told.
+/// The longest pause before a packet's handler polls again for a change of which it gets no notice.
 const PAUSE_MS_MAX: u64 = 200;
 
-/// A new client with more filters does not keep others from being let in until all are answered.
+/// A listener admits only so many new clients at a time. A client whose first packet has more
+/// filters than this gives up its place without waiting for the answer.
 const FEW_FILTERS: usize = 16;
 
 /// The packet that a connection is working on, and what it waits for.
@@ -28,11 +32,11 @@ pub(super) struct Job {
     task: Task,
     pub(super) progress: Progress,
     awaits: Awaits,
-    /// The job's estimated memory.
+    /// The estimated memory of the packet and its state, in bytes.
     pub(super) bytes: usize,
 }
 
-/// What a job has to do.
+/// The packet that a connection is working on, by its type.
 pub(super) enum Task {
     Connect(Box<Connecting>),
     Subscribe(Filters),
@@ -42,48 +46,50 @@ pub(super) enum Task {
     Publish(Box<Publish>),
 }
 
-/// How far the current step has come. A step is a CONNECT, or one filter.
+/// The progress of the current step in handling a packet. A step is a CONNECT, a PUBLISH, or one
+/// filter.
 #[derive(Default)]
 pub(super) struct Progress {
     pub(super) began_ms: u64,
     /// How many requests to the session the step has made.
     pub(super) requests: u8,
-    /// How far a list of checks has come: the number of a session's subscriptions, or the group id
-    /// of a message's queue.
+    /// Where a series of checks continues: for a CONNECT, the number of subscriptions whose
+    /// permissions have passed; for a PUBLISH, the group id of the last queue that had room.
     pub(super) checked: u64,
-    /// Whether the store has answered what the step has to tell it.
+    /// Whether the store has accepted the subscriptions that were made from an imported session's
+    /// bindings.
     pub(super) has_told_store: bool,
     /// Whether this connection has asked for the filter's binding.
     pub(super) has_bound: bool,
-    /// The last request to a queue, until the job has taken its answer.
+    /// The last request to a queue, until the packet's handler has taken its answer.
     last_call: Option<QueueCall>,
     /// Why the last request has failed.
     pub(super) failure: Option<Fault>,
 }
 
-/// A job's request to a queue.
+/// A request to a queue that was made for the packet in progress, with its answer.
 struct QueueCall {
     request: QueueRequest,
     /// `None` until the queue has answered.
     answer: Option<Answer>,
 }
 
-/// What a job waits for.
+/// What the packet in progress waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Awaits {
     /// The answer to a request to the session or to a queue.
     Answer,
-    /// The start of a consumer, which the session cannot do without.
+    /// The start of a consumer on one of the session's queues. If that fails, the connection ends.
     Consumer,
     /// The decision of the user's backend about a permission.
     Decision,
-    /// The store's answer to a lookup.
+    /// The store's answer to a search for retained messages.
     Page,
     /// This time of the session's clock, in milliseconds.
     Time(u64),
 }
 
-/// Why a job's function has not reached its end.
+/// Why a packet's handler has stopped before its end: it has to wait, or it has failed.
 pub(super) enum Stop {
     Wait(Awaits),
     Fault(Fault),
@@ -115,7 +121,8 @@ impl Progress {
 }
 
 impl Job {
-    /// Whether the job has more filters than a device's first SUBSCRIBE usually has.
+    /// Whether the packet is a SUBSCRIBE or an UNSUBSCRIBE with more filters than a device's first
+    /// SUBSCRIBE usually has.
     pub(super) fn has_many_filters(&self) -> bool {
         match &self.task {
             Task::Subscribe(job) | Task::Unsubscribe(job) => job.filters.len() > FEW_FILTERS,
@@ -133,7 +140,8 @@ impl Job {
 }
 
 impl Connection {
-    /// Makes `task` the connection's job, without running it. `bytes` is its estimated memory.
+    /// Makes `task` the connection's packet in progress, without running its handler. `bytes` is
+    /// its estimated memory.
     pub(super) fn put_job(&mut self, task: Task, bytes: usize, awaits: Awaits) -> &mut Job {
         self.job.insert(Box::new(Job {
             task,
@@ -143,13 +151,15 @@ impl Connection {
         }))
     }
 
-    /// Makes `task` the connection's job, and runs it until it has to wait.
+    /// Makes `task` the connection's packet in progress, and runs its handler until that has to
+    /// wait.
     pub(super) fn start_job(&mut self, task: Task, bytes: usize) -> Result<(), Fault> {
         self.put_job(task, bytes, Awaits::Answer);
         self.continue_job()
     }
 
-    /// Runs the job's function from its beginning, and keeps the job if it has to wait again.
+    /// Runs the handler of the packet in progress from its beginning, and keeps the packet if it
+    /// has to wait again.
     fn continue_job(&mut self) -> Result<(), Fault> {
         let Some(mut job) = self.job.take() else {
             return Ok(());
@@ -171,7 +181,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Continues the job with the session's answer to its request.
+    /// Continues the packet in progress with the session's answer to its last request.
     pub(super) fn on_answered(&mut self, result: Result<(), Refusal>) -> Result<(), Fault> {
         let Some(job) = &mut self.job else {
             return Ok(());
@@ -188,7 +198,7 @@ impl Connection {
         self.continue_job()
     }
 
-    /// Continues the job with a queue's answer to its request.
+    /// Continues the packet in progress with a queue's answer to its last request.
     pub(super) fn on_replied(&mut self, answer: Answer) -> Result<(), Fault> {
         if let Some(job) = &mut self.job
             && let Some(call) = &mut job.progress.last_call
@@ -198,7 +208,7 @@ impl Connection {
         self.continue_job()
     }
 
-    /// Continues the job if it waits for `awaited`, which has arrived.
+    /// Continues the packet in progress if it waits for `awaited`, which has arrived.
     pub(super) fn continue_job_awaiting(&mut self, awaited: Awaits) -> Result<(), Fault> {
         if self.job.as_ref().is_some_and(|job| job.awaits == awaited) {
             self.continue_job()
@@ -207,7 +217,7 @@ impl Connection {
         }
     }
 
-    /// When the job has to run again, if it waits for a time.
+    /// When the handler of the packet in progress has to run again, if it waits for a time.
     pub(super) fn job_due_ms(&self) -> Option<u64> {
         if let Awaits::Time(due_ms) = self.job.as_ref()?.awaits {
             Some(due_ms)
@@ -216,7 +226,8 @@ impl Connection {
         }
     }
 
-    /// Continues the job if it is a publish that [pauses](Connection::pause).
+    /// Continues the packet in progress at once if it is a PUBLISH that
+    /// [pauses](Connection::pause).
     pub(super) fn wake_publish(&mut self) -> Result<(), Fault> {
         let pauses = self
             .job
@@ -225,13 +236,14 @@ impl Connection {
         if pauses { self.continue_job() } else { Ok(()) }
     }
 
-    /// Whether the job waits for a time that has come.
+    /// Whether the packet in progress waits for a time that has come.
     pub(super) fn is_job_due(&self) -> bool {
         self.job_due_ms()
             .is_some_and(|due_ms| due_ms <= self.session.now_ms())
     }
 
-    /// Continues the job if its time has come, and the turn has room for more work.
+    /// Continues the packet in progress if the time that it waits for has come, and the session's
+    /// work budget for the current event is not used up.
     pub(super) fn continue_due_job(&mut self) -> Result<(), Fault> {
         if self.is_job_due() && self.session.may_work() {
             self.continue_job()
@@ -240,8 +252,9 @@ impl Connection {
         }
     }
 
-    /// Starts a request to the session, and returns the [`Stop`] by which the job waits for the
-    /// answer. Fails the job if its step has made too many requests.
+    /// Starts a request to the session, and returns the [`Stop`] by which the packet's handler
+    /// waits for the answer. Returns a fault instead if the current CONNECT or filter has made too
+    /// many requests.
     pub(super) fn request(&mut self, request: Request<'_>, progress: &mut Progress) -> Stop {
         progress.requests += 1;
         if progress.requests > REQUESTS_MAX {
@@ -255,8 +268,9 @@ impl Connection {
         Stop::Wait(Awaits::Answer)
     }
 
-    /// Returns the queue's answer if the job has made this very request last, and it is answered.
-    /// Otherwise sends the request, and stops the job until the answer is there.
+    /// Asks a queue on behalf of a packet's handler, which runs again after each answer. Returns
+    /// the answer if this very request was the handler's last one, and is answered. Otherwise sends
+    /// the request, and stops the handler until the answer is there.
     pub(super) fn ask(
         &mut self,
         group: GroupId,
@@ -283,8 +297,9 @@ impl Connection {
         Err(Stop::Wait(Awaits::Answer))
     }
 
-    /// Makes the job run again after a back-off: half of the time that its step has taken so far.
-    /// Fails the job once the step has taken as long as a publish may.
+    /// Returns the [`Stop`] that makes a packet's handler run again after a back-off: half of the
+    /// time that its current step has taken so far, up to a limit. Returns a fault once the step
+    /// has reached the publish timeout.
     pub(super) fn pause(&self, progress: &Progress) -> Stop {
         let now_ms = self.session.now_ms();
         let waited_ms = now_ms - progress.began_ms;

@@ -1,13 +1,15 @@
 //! The client's publishes, and their acknowledgements, which leave in the order of the packets.
 //!
-//! Two kinds of publishes are *forwarded*: they go to the store, which sends them on.
+//! Two kinds of publishes are *forwarded*: they go to the MQTT store, which sends them on to the
+//! other queues. All others are *direct*: they go straight to the exchange.
 //! - One with the retain flag, so that it is stored and routed in one order.
 //! - A persistent session's with QoS 2, together with its packet id, so that a repeat through any
 //!   node is recognized. A clean session ends with its connection, which can therefore keep the
 //!   packet ids itself.
 //!
-//! Neither way may overtake the other. So a forwarded publish waits until the queues have the
-//! direct ones before it, and while forwarded ones are on their way, all others follow them.
+//! Neither path may overtake the other. So a forwarded publish waits until the queues have the
+//! direct ones before it, and while forwarded ones are on their way, all others follow them through
+//! the store. A publish that waits is the connection's *job*.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -25,16 +27,18 @@ use crate::names::RECEIVE_MAX;
 use crate::wire::{Connected, Forward, Forwarded, Status, request::Kind as QueueRequest};
 
 /// After this many publishes that have gone through the store only to keep their order, the next
-/// one waits for all to arrive. So a steady publisher gets back to the direct path.
+/// one waits for all of them to reach their queues. So a steady publisher gets back to publishing
+/// straight to the exchange.
 const FOLLOWERS_MAX: u16 = 256;
 
-/// The longest time for which a publish waits to get back to the direct path.
+/// The longest time for which a publish waits for earlier ones to get through the store, so that it
+/// can go straight to the exchange.
 const DRAIN_MS: u64 = 100;
 
 /// The estimated memory of a packet id that waits for PUBREL.
 const PACKET_ID_BYTES: usize = 8;
 
-/// Looking through this many pending acknowledgements counts as one step of a turn's work.
+/// Looking through this many pending acknowledgements costs one unit of the session's work budget.
 const ACKS_PER_STEP: usize = 16;
 
 /// The state of a connection's incoming publishes.
@@ -46,13 +50,13 @@ pub(super) struct Publishes {
     last_tag: u64,
     /// The packet ids of the publishes with QoS 2 that wait for PUBREL.
     unreleased: BTreeSet<u16>,
-    /// The number of the last forwarded publish.
+    /// The number of the last publish that was sent through the store.
     last_forward: u64,
-    /// What the store has last said about the forwarded publishes.
+    /// The store's last report of how far the publishes that were sent through it have come.
     forwarded: Forwarded,
-    /// How many publishes in a row were only forwarded to keep their order.
+    /// How many publishes in a row were sent through the store only to keep their order.
     followers: u16,
-    /// Whether a direct publish may be on its way.
+    /// Whether a publish that went straight to the exchange may not have reached all its queues.
     has_direct: bool,
     /// The client has sent DISCONNECT, so its last publish waits for no other.
     is_hurried: bool,
@@ -88,8 +92,8 @@ impl Publishes {
         self.update_forward_progress(connected.forwarded.unwrap_or_default());
     }
 
-    /// Records how far the forwarded publishes have come, unless the notice is outdated. Notices
-    /// from two leaders may come in any order.
+    /// Records the store's notice of how far the publishes that were sent through it have come,
+    /// unless the notice is outdated. Notices from two leaders may come in any order.
     fn update_forward_progress(&mut self, new: Forwarded) {
         let old = self.forwarded;
         let is_newer = new.number > old.number || (new.number == old.number && new.left < old.left);
@@ -99,7 +103,8 @@ impl Publishes {
         }
     }
 
-    /// How many forwarded publishes may not have reached all their queues.
+    /// How many of the publishes that were sent through the store may not have reached all their
+    /// queues.
     fn forwards_in_flight(&self) -> u64 {
         self.last_forward - self.forwarded.number + u64::from(self.forwarded.left)
     }
@@ -141,8 +146,8 @@ impl Publishes {
         });
     }
 
-    /// Makes the acknowledgements for the sequence numbers from `first` to `last` due. An error
-    /// code replaces theirs.
+    /// Makes the acknowledgements for the sequence numbers from `first` to `last` ready to be sent.
+    /// If `code` is an error, it replaces their reason codes.
     fn confirm(&mut self, first: u64, last: u64, code: Code) {
         let from = self.acks.partition_point(|ack| ack.tag < first);
         for ack in self.acks.range_mut(from..) {
@@ -161,8 +166,8 @@ impl Publishes {
 }
 
 impl Connection {
-    /// Handles a PUBLISH: recognizes a repeat, and otherwise publishes it, as a job if it has to
-    /// wait.
+    /// Handles a PUBLISH: recognizes a repeat, and otherwise publishes the message. If that has to
+    /// wait, the packet becomes the connection's packet in progress.
     pub(super) fn on_publish(&mut self, mut publish: Publish) -> Result<(), Fault> {
         if !publish.properties.subscription_ids.is_empty() {
             return Err(protocol_error(
@@ -209,7 +214,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Takes the store's notice of how far the forwarded publishes have come.
+    /// Takes the store's notice of how far the publishes that were sent through it have come, and
+    /// retries a PUBLISH that waits for them.
     pub(super) fn on_forwarded(&mut self, forwarded: Forwarded) -> Result<(), Fault> {
         self.publishes.update_forward_progress(forwarded);
         self.wake_publish()
@@ -305,8 +311,8 @@ impl Connection {
         }
     }
 
-    /// Decides whether a publish goes through the store. Pauses the job until the publish can take
-    /// its path without overtaking another one.
+    /// Decides whether a publish goes through the store or straight to the exchange. Makes the
+    /// publish wait until it can take its path without overtaking an earlier one.
     fn choose_path(&mut self, publish: &Publish, progress: &Progress) -> Result<Path, Stop> {
         let needs_store =
             publish.retain || (publish.qos == Qos::ExactlyOnce && self.client.is_persistent);
@@ -318,7 +324,8 @@ impl Connection {
             return Ok(Path::Direct);
         }
 
-        // The store gets both kinds in one order, and a shared subscription has none.
+        // Two kinds of queues need not be waited for: the store gets direct and forwarded publishes
+        // in one order, and a shared subscription promises no order.
         let sources = &self.subscriptions.sources;
         let is_excepted =
             |group| group == self.store || sources.iter().any(|source| source.hold.group == group);
@@ -343,7 +350,8 @@ impl Connection {
         Ok(Path::ThroughStore)
     }
 
-    /// The code for a publish that the session has refused, if the connection goes on.
+    /// The reason code for a publish that the session has refused. Returns an error instead if the
+    /// refusal ends the connection.
     fn refusal_code(&self, refusal: Refusal) -> Result<Code, Stop> {
         let goes_on =
             refusal.reason == Reason::AccessRefused && !self.settings().disconnect_on_unauthorized;
@@ -354,7 +362,8 @@ impl Connection {
         }
     }
 
-    /// Sends a publish on, unless it has to wait.
+    /// Sends a publish to the exchange or through the store, and queues its acknowledgement.
+    /// Returns a `Stop` if the publish has to wait.
     pub(super) fn publish(
         &mut self,
         publish: &Publish,
@@ -386,8 +395,8 @@ impl Connection {
         };
 
         let code = match is_routed {
-            // Subscribers that do not exist are no news with QoS 2, and some clients take any code
-            // for an error.
+            // PUBREC does not report that there are no subscribers, because some clients take any
+            // reason code there for an error.
             Ok(false) if kind == kind::PUBACK => Code::NO_SUBSCRIBERS,
             Ok(_) => Code::SUCCESS,
             Err(refusal) => self.refusal_code(refusal)?,
@@ -458,8 +467,8 @@ impl Connection {
     /// packet id.
     pub(super) fn on_pubrel(&mut self, id: u16) -> Result<(), Fault> {
         let was_unreleased = self.publishes.unreleased.remove(&id);
-        // An unknown id is that of a repeat after a reconnect. Some clients would take the code for
-        // it as an error.
+        // An unknown id is that of a repeated PUBREL after a reconnect. It gets a success too,
+        // because some clients would take "Packet Identifier not found" as an error.
         if !was_unreleased || !self.client.is_persistent {
             return self.acknowledge(kind::PUBCOMP, id, Code::SUCCESS);
         }
@@ -526,8 +535,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Handles a packet that a queue has not confirmed. Ends the connection if the client has to
-    /// repeat the packet after a reconnect: because it cannot be told, or the store may have it.
+    /// Handles a packet that a queue has nacked. Ends the connection if the client has to repeat
+    /// the packet after a reconnect: because its MQTT version has no error codes, or because the
+    /// store may have applied the packet.
     fn on_nacked(&mut self, ack: &Ack) -> Result<(), Fault> {
         let Ack { kind, id, code, .. } = *ack;
         let may_be_stored =

@@ -1,7 +1,8 @@
 //! The retained messages for a clean session's new subscriptions, which the connection looks up in
 //! the store, page by page.
 //!
-//! A persistent session gets them with its other messages.
+//! A *lookup* is that search for one subscription. A persistent session needs none here: the store
+//! sends it the retained messages with its other messages.
 
 use std::collections::VecDeque;
 
@@ -15,13 +16,14 @@ use super::job::{Awaits, Stop};
 use super::{Connection, LOOKUP};
 use crate::wire::{self as mqtt, Found, PagePart, Subscription, request::Kind as QueueRequest};
 
-/// The most filters of one request.
+/// The most filters in one request for retained messages.
 const FILTERS_MAX: usize = 512;
 
-/// A bound for the numbers of a lookup's messages that no message is below.
+/// A value for `Lookup::before` that no message number is below, so that the search finds nothing.
 const BEFORE_ALL_MESSAGES: u64 = 1;
 
-/// The lookups of a clean session, and the retained messages that they have found.
+/// A clean session's searches for the retained messages of new subscriptions, and the messages that
+/// they have found.
 #[derive(Default)]
 pub(super) struct Retained {
     /// The lookups that are not finished. While there are any, no other message is sent.
@@ -30,9 +32,9 @@ pub(super) struct Retained {
     from: String,
     /// How many lookups there were when the store was asked; 0 unless its answer is awaited.
     asked: usize,
-    /// The deliveries that have preceded that answer.
+    /// The retained messages that have arrived so far for the page whose answer is awaited.
     parts: Vec<(PagePart, Bytes)>,
-    /// What was found, and is not sent yet.
+    /// The retained messages that were found, and are not sent to the client yet.
     pub(super) page: VecDeque<Waiting>,
 }
 
@@ -41,8 +43,8 @@ struct Lookup {
     key: RoutingKey,
     /// `None` if the subscription was replaced or has ended.
     subscription: Option<Subscription>,
-    /// Only messages with a lower number are wanted; 0 until the store has named that number. What
-    /// is retained after the subscription has begun arrives as any other message.
+    /// Only messages with a lower number are wanted; 0 until the store has named that number. A
+    /// message that is retained after the subscription has begun arrives as an ordinary message.
     before: u64,
 }
 
@@ -56,7 +58,7 @@ impl Retained {
         self.asked > 0 && self.page.is_empty()
     }
 
-    /// The memory without that of messages, which the session counts as untaken.
+    /// The estimated memory in bytes, without the messages, which the session counts separately.
     pub(super) fn memory(&self) -> usize {
         self.lookups.len() * TEXT_BYTES
     }
@@ -69,7 +71,7 @@ impl Retained {
         });
     }
 
-    /// Ends the lookups of the subscriptions that are replaced or removed.
+    /// Ends the searches for retained messages of the subscriptions that are replaced or removed.
     pub(super) fn cancel_lookups(&mut self, is_ended: impl Fn(&str) -> bool) {
         for lookup in &mut self.lookups {
             if is_ended(&lookup.key) {
@@ -88,8 +90,9 @@ impl Retained {
         });
     }
 
-    /// Collects a delivery of the page that the store is sending, if it is the next one. A peer
-    /// link may lose a part of a page, and a repeated lookup sends another page.
+    /// Collects one retained message of the page that the store is sending, if it is the page's
+    /// next one. A part of a page may be lost between two nodes, and a repeated request sends
+    /// another page.
     pub(super) fn add_part(&mut self, delivery: &Delivery) {
         let part = PagePart::from_delivery(delivery);
         if part.position == 0 {
@@ -110,8 +113,9 @@ impl Retained {
 }
 
 impl Connection {
-    /// Makes a SUBACK wait until its lookups know their [ends](Lookup::before), or a later message
-    /// could arrive twice.
+    /// Makes a SUBACK wait until the store has named the [message number](Lookup::before) at which
+    /// the new subscriptions' searches for retained messages end. Otherwise a message that is
+    /// retained later could arrive twice.
     pub(super) fn await_lookups(&mut self) -> Result<(), Stop> {
         let last = self.retained.lookups.back();
         if last.is_none_or(|lookup| lookup.before > 0) {
@@ -123,7 +127,8 @@ impl Connection {
         Err(Stop::Wait(Awaits::Page))
     }
 
-    /// Asks for the next page, or for an empty one while the last one is not sent.
+    /// Asks the store for the next page of retained messages. While the last page is not sent to
+    /// the client, asks for an empty one, which only brings the store's next message number.
     pub(super) fn ask_for_page(&mut self) {
         let retained = &mut self.retained;
         let filters_max = if retained.page.is_empty() {
@@ -151,8 +156,9 @@ impl Connection {
         self.call(self.store, request, None, Expect::Reply(LOOKUP));
     }
 
-    /// Takes the store's answer to a lookup. If a part of its page is missing, the lookup is
-    /// repeated.
+    /// Takes the store's answer to a request for retained messages, and queues the page's messages
+    /// for the client. If a part of the page is missing, the page is dropped and requested again
+    /// later.
     pub(super) fn on_found(&mut self, found: Found) {
         let Retained {
             lookups,

@@ -9,8 +9,11 @@
 //! All filters of a packet that are not shared are one request, and one change of the metadata's
 //! filters.
 //!
-//! A session holds a queue in the store before it binds it, so every queue with messages is deleted
-//! when its sessions end.
+//! The *store* is the hidden queue with the virtual host's MQTT sessions, and the *inbox* is the
+//! queue through which a node's clean sessions get their messages. A *hold* is the store's record
+//! that a session uses a queue. A session gets its hold before it binds the queue, so every queue
+//! with messages is deleted when its sessions end. A *job* is a packet in progress, whose handler
+//! runs again from its beginning after each answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +33,7 @@ use crate::codec::{Code, Fault, Options, Packet, Qos, split_shared};
 use crate::names::{INBOX, session_queue, share_queue};
 use crate::wire::{self as mqtt, Hold, Status, Subscription, request::Kind as QueueRequest};
 
-/// The most subscriptions of a session that are not shared.
+/// The most non-shared subscriptions that one session may have.
 const SUBSCRIPTIONS_MAX: usize = 10_000;
 
 /// The most shared subscriptions of a session.
@@ -42,13 +45,14 @@ const SHARE_NAME_LEN_MAX: usize = 255;
 /// The estimated memory of a subscription in the connection and the inbox, without its text.
 const SUBSCRIPTION_BYTES: usize = 256;
 
-/// The estimated memory of a filter in a job, without its text.
+/// The estimated memory of one filter of a SUBSCRIBE or an UNSUBSCRIBE in progress, without its
+/// text.
 const FILTER_BYTES: usize = 64;
 
-/// The cost of a filter that needs no request, in steps of a turn's work.
+/// What handling one filter costs without any request, in units of the session's work budget.
 const FILTER_STEPS: usize = 50;
 
-/// What a client is told when the store's account for sessions is full.
+/// What a client is told when the store's memory limit for sessions is reached.
 pub(super) const SESSIONS_FULL: &str =
     "the sessions have reached mqtt.user_memory_max or limits.client_memory_max";
 
@@ -59,7 +63,7 @@ pub(super) struct Subscriptions {
     pub(super) by_key: BTreeMap<RoutingKey, Subscription>,
     /// The total length of these keys.
     key_bytes: usize,
-    /// The queues that the session holds and consumes.
+    /// The queues that the session consumes: those of shared subscriptions, and imported ones.
     pub(super) sources: Vec<Source>,
     /// The group id of the inbox; 0 until it is used.
     pub(super) inbox: GroupId,
@@ -72,7 +76,7 @@ pub(super) enum BindingChange {
     Unbind,
 }
 
-/// A queue that the session holds and consumes: a shared subscription's, or an imported one.
+/// A queue that the session consumes: a shared subscription's, or one imported from RabbitMQ.
 pub(super) struct Source {
     pub(super) hold: Hold,
     pub(super) consumer: u32,
@@ -83,9 +87,9 @@ pub(super) struct Filters {
     packet_id: u16,
     subscription_id: u32,
     pub(super) filters: Vec<(String, Options)>,
-    /// One for each filter that is done.
+    /// The reason code of each filter that is done, for SUBACK or UNSUBACK.
     codes: Vec<Code>,
-    /// What the filters that are not shared change.
+    /// The non-shared subscriptions that the packet adds or removes.
     changes: mqtt::Subscribe,
     /// For each of `changes.added`, its position in `filters`.
     positions: Vec<usize>,
@@ -98,7 +102,8 @@ struct Filter<'a> {
     text: &'a str,
     is_shared: bool,
     key: RoutingKey,
-    /// Only a shared subscription has this queue, but all need the permissions for it.
+    /// The queue whose permissions the subscription needs. Only for a shared subscription does that
+    /// queue have to exist.
     queue: String,
 }
 
@@ -118,7 +123,7 @@ impl Source {
     }
 }
 
-/// The shared subscription that a hold is for; `None` for the hold on an imported queue.
+/// The shared subscription for which a session uses a queue; `None` if it is an imported queue.
 fn shared_subscription(hold: &Hold) -> Option<Subscription> {
     if hold.filter.is_empty() {
         return None;
@@ -218,7 +223,7 @@ impl Connection {
         self.start_job(Task::Unsubscribe(filters), bytes)
     }
 
-    /// The job of a SUBSCRIBE.
+    /// Handles a SUBSCRIBE up to its SUBACK. Runs again from its beginning after each wait.
     pub(super) fn subscribe(
         &mut self,
         job: &mut Filters,
@@ -249,8 +254,8 @@ impl Connection {
         changes: &mut mqtt::Subscribe,
         progress: &mut Progress,
     ) -> Result<Code, Stop> {
-        // A bridge must not get its own messages back, and has to retain on its side what is
-        // retained here.
+        // A mosquitto bridge must not get its own messages back, and has to retain on its side what
+        // is retained here.
         if self.client.is_bridge {
             subscription.options.no_local = !filter.is_shared;
             subscription.options.retain_as_published = true;
@@ -265,7 +270,7 @@ impl Connection {
         Ok(Code(subscription.options.qos as u8))
     }
 
-    /// The job of an UNSUBSCRIBE.
+    /// Handles an UNSUBSCRIBE up to its UNSUBACK. Runs again from its beginning after each wait.
     pub(super) fn unsubscribe(
         &mut self,
         job: &mut Filters,
@@ -299,8 +304,8 @@ impl Connection {
         Ok(Code::SUCCESS)
     }
 
-    /// Runs `step` for each filter of the job that has no code yet, and records the code. Stops the
-    /// job when a step has to wait, or the turn is over.
+    /// Runs `step` for each filter of the packet that has no reason code yet, and records the code.
+    /// Stops when a filter has to wait, or the session's work budget is used up.
     fn for_each_filter(
         &mut self,
         job: &mut Filters,
@@ -345,10 +350,11 @@ impl Connection {
         Ok(())
     }
 
-    /// The code for a filter that is refused, unless the job has to wait or the connection to end.
+    /// The reason code for a filter that is refused. Returns `stop` as the error if the packet has
+    /// to wait, or the connection has to end.
     fn code_for(&self, stop: Stop) -> Result<Code, Stop> {
         match stop {
-            // After these two faults, nobody knows what is in force.
+            // After these two faults, it is unknown which subscriptions are in force.
             Stop::Fault(fault) if !matches!(fault.code, Code::UNAVAILABLE | Code::TAKEN_OVER) => {
                 let client_id = &self.client.id;
                 tracing::debug!(?client_id, reason = ?fault.text, "a filter was refused");
@@ -364,7 +370,8 @@ impl Connection {
         }
     }
 
-    /// Puts the changes of a packet's filters in force on all nodes, and then here.
+    /// Puts the packet's changes of non-shared subscriptions in force on all nodes, and then in
+    /// this connection. If they are refused, the added filters get an error code.
     fn change_subscriptions(
         &mut self,
         job: &mut Filters,
@@ -529,8 +536,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Refuses if the user has lost the permission for one of its subscriptions. MQTT cannot tell a
-    /// client that only that has ended.
+    /// Checks again that the user has the permissions for all subscriptions. A refusal ends the
+    /// connection, because MQTT cannot tell a client that only one subscription has ended.
     pub(super) fn review_subscriptions(&mut self) -> Result<(), Refusal> {
         let exchange = self.settings().exchange.clone();
         let sources = &self.subscriptions.sources;
@@ -583,15 +590,17 @@ impl Connection {
         Ok(())
     }
 
-    /// Subscribes to a shared filter: holds and consumes its queue, and binds that. Returns the
-    /// granted QoS once the binding is in force on all nodes.
+    /// Subscribes to a shared filter: records in the store that the session uses the share's queue,
+    /// consumes the queue, and binds it. Returns the granted QoS once the binding is in force on
+    /// all nodes.
     fn add_share(
         &mut self,
         filter: &Filter<'_>,
         mut wanted: Subscription,
         progress: &mut Progress,
     ) -> Result<Qos, Stop> {
-        // A message with QoS 2 could not go to another member when its own is gone.
+        // QoS 2 is not granted: such a message could not go to another subscriber of the share when
+        // its first one is gone.
         wanted.options.qos = wanted.options.qos.min(Qos::AtLeastOnce);
         let hold = Hold {
             queue: filter.queue.clone(),
@@ -621,8 +630,8 @@ impl Connection {
         Err(self.change_binding(bind, BindingChange::Bind, progress))
     }
 
-    /// Gives a shared subscription a new queue in place of a deleted one. Returns false for any
-    /// other hold.
+    /// Gives a shared subscription a new queue in place of a deleted one. Returns false if `hold`
+    /// is not for a shared subscription.
     pub(super) fn renew_share(
         &mut self,
         hold: &mut Hold,
@@ -642,8 +651,8 @@ impl Connection {
         Ok(true)
     }
 
-    /// Ends a shared subscription: gives up the hold on its queue, and stops consuming that.
-    /// Returns the code for UNSUBACK.
+    /// Ends a shared subscription: tells the store that the session no longer uses its queue, and
+    /// stops consuming the queue. Returns the code for UNSUBACK.
     fn remove_share(&mut self, filter: &Filter<'_>, progress: &mut Progress) -> Result<Code, Stop> {
         let Some(position) = self.subscriptions.source_position(&filter.queue) else {
             return Ok(Code::NO_SUBSCRIPTION);
@@ -656,8 +665,8 @@ impl Connection {
         Ok(Code::SUCCESS)
     }
 
-    /// Makes sure that the hold's queue exists, that the store has recorded the hold, and that the
-    /// session consumes the queue.
+    /// Makes sure that the queue named in `hold` exists, that the store has recorded that the
+    /// session uses it, and that the session consumes it.
     fn hold_queue(&mut self, mut hold: Hold, progress: &mut Progress) -> Result<(), Stop> {
         let catalog = self.session.catalog();
         let Some(queue) = catalog.queue(self.session.vhost(), &hold.queue) else {
@@ -684,8 +693,8 @@ impl Connection {
         }
     }
 
-    /// Announces a shared subscription's queue to the store, and then declares it. Always stops the
-    /// job, whose next run finds the queue.
+    /// Announces a shared subscription's queue to the store, and then declares it. Always returns a
+    /// `Stop`: the SUBSCRIBE's handler finds the queue when it runs again.
     fn declare_share_queue(&mut self, name: &str, progress: &mut Progress) -> Result<(), Stop> {
         let answer = self.ask(
             self.store,
@@ -715,7 +724,7 @@ impl Connection {
         Err(self.request(request, progress))
     }
 
-    /// Makes sure that the session consumes a queue that it holds.
+    /// Makes sure that the session consumes the queue named in `hold`.
     pub(super) fn consume(&mut self, hold: &Hold) -> Result<(), Stop> {
         let sources = &mut self.subscriptions.sources;
         if let Some(source) = sources
@@ -739,7 +748,8 @@ impl Connection {
         Err(Stop::Wait(Awaits::Consumer))
     }
 
-    /// Asks the session to add or remove a binding, and stops the job until that is done.
+    /// Asks the session to add or remove a binding. Returns the `Stop` by which the packet's
+    /// handler waits for that.
     pub(super) fn change_binding(
         &mut self,
         bind: Bind,
@@ -781,7 +791,7 @@ impl Filters {
         }
     }
 
-    /// The job's estimated memory, in bytes.
+    /// The estimated memory of the packet while it is in progress, in bytes.
     fn memory(&self) -> usize {
         // Each filter is there three times: as it was sent, as a change, and in a request.
         self.filters
@@ -790,7 +800,8 @@ impl Filters {
             .sum()
     }
 
-    /// The result of the job once its answer is sent: a fault if the connection has to end.
+    /// The result of handling the packet once its answer is sent: a fault if the connection has to
+    /// end.
     fn finish(&mut self) -> Result<(), Stop> {
         match self.fault.take() {
             Some(fault) => Err(fault.into()),

@@ -1,10 +1,11 @@
-//! The bindings of an inbox. Each is a change of the metadata on every node, so their number and
-//! their rate are bounded.
+//! The bindings of an inbox, the queue through which a node's clean MQTT sessions get their
+//! messages. Each binding is a change of the metadata on every node, so their number and their rate
+//! are bounded.
 //!
-//! A subscription gets a binding with its own key while there are few, so that operators and
-//! federation links see what is wanted. After that it gets its first word and `#`, and at last `#`
-//! alone, which the inbox's filters narrow. These wide bindings outlive their last subscription,
-//! because a fleet that has left comes back.
+//! A subscription gets an *exact* binding, with its own key, while there are few bindings, so that
+//! operators and federation links see what is wanted. After that it gets a *wide* one: its first
+//! word and `#`, and at last `#` alone. The inbox's filters narrow those. Wide bindings outlive
+//! their last subscription, because a fleet of devices that has left comes back.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,22 +21,26 @@ use super::RequestStatus;
 use crate::names::{GENERATION, POLL_MS};
 use crate::wire::Status;
 
-/// The most exact bindings, and the most that are made in a burst.
+/// The most bindings with a subscription's exact key that an inbox has, and the most that it makes
+/// in a burst.
 const EXACT_MAX: u64 = 256;
 
-/// After a burst, one more exact binding may be made in each such interval.
+/// After a burst, one more binding with a subscription's exact key may be made in each such
+/// interval.
 const EXACT_INTERVAL_MS: u64 = 250;
 
-/// While subscribers wait for this many bindings, they are a fleet, and get no further exact ones.
+/// While subscribers wait for this many bindings, a fleet of devices is probably connecting.
+/// Further subscriptions then share wildcard bindings instead of getting their own.
 const AWAITED_MAX: usize = 32;
 
-/// The most bindings of both kinds, without that for `#`.
+/// The most bindings of an inbox, exact and wide ones together, not counting the one for `#`.
 const BINDINGS_MAX: usize = 320;
 
 /// The longest first word to which `.#` can be appended within the 255 bytes of a binding key.
 const FIRST_WORD_LEN_MAX: usize = 253;
 
-/// How long a wide binding stays without a subscription.
+/// How long a wildcard binding that has covered narrower subscriptions stays after its last
+/// subscription has ended.
 const WIDE_KEPT_MS: u64 = 60_000;
 
 /// How often the bindings are compared with the metadata, where an exchange may have been deleted
@@ -170,7 +175,8 @@ impl Bindings {
         let by_first_word: Key = (exchange.clone(), first_word_key(key));
         let catch_all: Key = (exchange, "#".into());
 
-        // A subscriber's own `a.#` must not keep those of `a.b` from being exact.
+        // A binding `a.#` that a subscriber has asked for itself is not wide, so it does not keep a
+        // subscription to `a.b` from getting an exact binding.
         let has_wide = |key: &Key| self.all.get(key).is_some_and(|binding| binding.is_wide);
         let (chosen, is_wide) = if self.all.contains_key(&exact) {
             (exact, false)
@@ -195,8 +201,8 @@ impl Bindings {
         chosen
     }
 
-    /// Whether the number of bindings, their rate and the number of those that are awaited allow
-    /// another exact one.
+    /// Whether another subscription may get a binding with its exact key. That depends on the
+    /// number of bindings, their rate, and the number of those that subscribers wait for.
     fn may_add_exact(&self, now_ms: u64) -> bool {
         let spent_until_ms = self.spent_until_ms.max(now_ms) + EXACT_INTERVAL_MS;
         let is_within_rate = spent_until_ms <= now_ms + EXACT_MAX * EXACT_INTERVAL_MS;
@@ -245,8 +251,8 @@ impl Bindings {
         self.next_check_ms
     }
 
-    /// Submits what the metadata lack or have too much of, one change at a time for each binding.
-    /// Returns the outcomes for the requests that have waited.
+    /// Adds the bindings that the metadata lack, and removes those that are no longer wanted, one
+    /// change at a time for each binding. Returns the outcomes for the requests that have waited.
     pub(super) fn update(&mut self, now_ms: u64) -> Vec<RequestStatus> {
         let mut answers = Vec::new();
         if self.next_check_ms.is_none_or(|check_ms| check_ms > now_ms) {

@@ -1,4 +1,6 @@
-//! Keeps an inbox's filters in the metadata equal to its subscriptions.
+//! Keeps an inbox's filters in the metadata equal to its subscriptions. An *inbox* is the queue
+//! through which a node's clean MQTT sessions get their messages. Its *filters* are the subscribed
+//! binding keys, which narrow what its bindings route to it.
 //!
 //! One change is on its way at a time, and the next one has all that has happened meanwhile. So the
 //! number of changes follows the metadata's speed, not the number of devices.
@@ -22,9 +24,9 @@ pub(super) struct Filters {
     metadata: MetadataClient,
     /// The number of sessions that subscribe to each key.
     users: BTreeMap<RoutingKey, usize>,
-    /// What is being submitted.
+    /// The changes of filters that are being submitted to the metadata.
     current: Batch,
-    /// What has happened since the submission of `current` began.
+    /// The changes of filters since the submission of `current` began.
     next: Batch,
     /// The latest change. It is repeated until it has succeeded.
     change: ChangeFilters,
@@ -65,7 +67,8 @@ impl Filters {
         }
     }
 
-    /// Counts a session's subscription to a key. The first one adds the filter.
+    /// Counts a session's subscription to a key. The key's first subscription adds its filter to
+    /// the metadata.
     pub(super) fn acquire(&mut self, key: &RoutingKey) {
         let users = self.users.entry(key.clone()).or_default();
         *users += 1;
@@ -79,7 +82,8 @@ impl Filters {
         }
     }
 
-    /// Ends a session's subscription to a key. The last one removes the filter.
+    /// Ends a session's subscription to a key. The end of the key's last subscription removes its
+    /// filter from the metadata.
     pub(super) fn release(&mut self, key: &RoutingKey) {
         let users = self
             .users
@@ -160,7 +164,8 @@ impl Filters {
         }
     }
 
-    /// Moves as many keys from the current batch into a new change as that can have.
+    /// Prepares the next change of the metadata: moves as many keys into it from the current batch
+    /// as one change may have.
     fn prepare_change(&mut self) {
         self.change.number += 1;
         self.change.added = take_first(&mut self.current.added, ChangeFilters::KEYS_MAX);

@@ -1,5 +1,6 @@
-//! An inbox's state machine. It keeps no message, and only drops the duplicates of those that come
-//! from other queues.
+//! The state machine of an inbox, the queue through which a node's clean MQTT sessions get their
+//! messages. It keeps no message, and only drops the duplicates of those that come from other
+//! queues.
 
 use bytes::Bytes;
 use warren_machines::base::backup::BackupReader;
@@ -17,7 +18,8 @@ pub(super) struct InboxMachine {
 }
 
 impl InboxMachine {
-    /// Leaves a session's call to the driver, which answers it.
+    /// Passes a session's request on as an effect. The `Inbox`, which has the subscriptions,
+    /// answers it.
     fn pass_call_on(&self, slot: u32, seq: u64, request: &[u8], out: &mut Vec<Effect>) {
         out.push(Effect::Called {
             session: self.base.session(slot),

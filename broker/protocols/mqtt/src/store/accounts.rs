@@ -1,9 +1,10 @@
 //! Counts the memory and the payloads that outlive connections, for each user and for the whole
-//! store. What only a connection holds is on that connection's account.
+//! MQTT store. An *account* is one such counter, not a login. What only a connection keeps counts
+//! as memory of that connection. A *backlog* has the messages of one persistent session.
 //!
-//! Each account has its limit to itself, and a full one only refuses what would add to it. The
-//! sizes are estimates that do not depend on the build, because all replicas must refuse the same
-//! requests. A text counts twice, since a snapshot copies it.
+//! Each account is compared with its limit on its own, and a full one only refuses what would add
+//! to it. The sizes are estimates that do not depend on the build, because all replicas must refuse
+//! the same requests. A text counts twice, since a snapshot copies it.
 
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
@@ -25,15 +26,15 @@ const COPY_BYTES: u64 = 32;
 /// The estimated memory of a message's entry in [`Charges`].
 const CHARGE_BYTES: u64 = 48;
 
-/// The estimated memory of a session. Its backlog counts as much again.
+/// The estimated memory of an MQTT session. A persistent one counts twice, because of its backlog.
 pub(super) const SESSION_BYTES: u64 = 512;
 
 /// The estimated memory of a subscription without its name: its entries among the subscribers and
 /// in the metadata.
 pub(super) const FILTER_BYTES: u64 = 224;
 
-/// A kind of usage that has a limit of its own. An account counts bytes of memory, or bytes of
-/// publish payloads if its name says so.
+/// A counter of the store's usage that has a limit of its own. It counts bytes of memory, or bytes
+/// of publish payloads if its name says so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Account {
     /// Persistent sessions with their subscriptions, and other sessions without a connection.
@@ -46,12 +47,13 @@ pub enum Account {
     Wills,
     /// The payloads of the wills that have not reached all their queues.
     WillPayloads,
-    /// The forwarded publishes that have not reached all their queues.
+    /// The publishes that connections have sent through the store, and that have not reached all
+    /// their queues.
     Forwards,
-    /// The messages for sessions that drop some at a limit. A user pays once for a message that
-    /// several of them have.
+    /// The messages for sessions that drop messages at a limit. A message that several sessions of
+    /// one user have counts once.
     Backlog,
-    /// The payloads of the messages for sessions that drop some at a limit.
+    /// The payloads of the messages for sessions that drop messages at a limit.
     BacklogPayloads,
     /// The messages for sessions that refuse new ones at a limit.
     KeptBacklog,
@@ -59,23 +61,25 @@ pub enum Account {
     KeptPayloads,
 }
 
-/// Whose account a backlog is on.
+/// The user towards whose limits the messages of a persistent session count, and which of that
+/// user's counters they go to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Payer {
     pub(super) user: u64,
-    /// Whether the backlog refuses new messages at a limit, which puts it on other accounts.
+    /// Whether the session refuses new messages at a limit. Its messages then count as
+    /// `KeptBacklog` and `KeptPayloads`.
     pub(super) refuses: bool,
 }
 
-/// The accounts of the backlogs.
+/// The memory and the payload bytes of the messages that persistent sessions have, by user.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Charges {
     pub(super) accounts: Accounts,
-    /// How often each payer's backlogs have each message.
+    /// By message number and payer: how many copies of that message the payer's sessions have.
     copies: BTreeMap<(u64, Payer), u32>,
 }
 
-/// A number for each [`Account`].
+/// The bytes in use, for each kind of usage ([`Account`]).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage([u64; Account::KeptPayloads as usize + 1]);
 
@@ -83,7 +87,8 @@ pub struct Usage([u64; Account::KeptPayloads as usize + 1]);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Accounts {
     pub(super) total: Usage,
-    /// By [`crate::wire::Connect::user`]. No usage is empty.
+    /// The usage of each user, by [`crate::wire::Connect::user`]. A user who uses nothing has no
+    /// entry.
     users: BTreeMap<u64, Usage>,
 }
 
@@ -118,14 +123,16 @@ impl IndexMut<Account> for Usage {
 }
 
 impl Charges {
-    /// Charges the payer for one backlog's copy of a message whose publish payload has `len` bytes.
+    /// Adds one session's copy of a message to its user's usage. The message's publish payload has
+    /// `len` bytes.
     pub(super) fn add(&mut self, payer: Payer, message: u64, len: u32) {
         let copies = self.copies.entry((message, payer)).or_default();
         *copies += 1;
         self.accounts.add(payer.user, payer.cost(len, *copies == 1));
     }
 
-    /// Refunds the payer for one backlog's copy of a message whose publish payload has `len` bytes.
+    /// Subtracts one session's copy of a message from its user's usage. The message's publish
+    /// payload has `len` bytes.
     pub(super) fn remove(&mut self, payer: Payer, message: u64, len: u32) {
         let copies = self
             .copies
@@ -141,8 +148,8 @@ impl Charges {
 }
 
 impl Payer {
-    /// What one backlog's copy of a message costs. Only one of a payer's copies pays for the
-    /// message itself, and for its payload of `len` bytes.
+    /// The usage that one session's copy of a message adds. The message itself and its payload of
+    /// `len` bytes are counted for only one of the payer's copies.
     fn cost(self, len: u32, is_only_copy: bool) -> Usage {
         let (memory, payloads) = if self.refuses {
             (Account::KeptBacklog, Account::KeptPayloads)
@@ -161,12 +168,13 @@ impl Payer {
 }
 
 impl Accounts {
-    /// Whether the user must add nothing to this account of memory.
+    /// Whether the user or the whole store has reached the limit for this kind of memory, so that
+    /// the user must add nothing to it.
     pub(super) fn is_full(&self, user: u64, account: Account, limits: &Limits) -> bool {
         self.total[account] >= limits.memory || self.used_by(user, account) >= limits.user_memory
     }
 
-    /// How much a user has on an account.
+    /// How many bytes of one kind a user uses.
     pub(super) fn used_by(&self, user: u64, account: Account) -> u64 {
         self.users.get(&user).map_or(0, |usage| usage[account])
     }
@@ -179,7 +187,7 @@ impl Accounts {
         self.change(user, usage, |sum, amount| sum - amount);
     }
 
-    /// Combines `usage` with the user's sums and with the totals, account by account.
+    /// Adds `usage` to the user's counters and to the totals, or subtracts it, as `combine` does.
     fn change(&mut self, user: u64, usage: Usage, combine: fn(u64, u64) -> u64) {
         let user_usage = self.users.entry(user).or_default();
         for Usage(sums) in [&mut *user_usage, &mut self.total] {
@@ -194,7 +202,7 @@ impl Accounts {
 }
 
 impl Store {
-    /// Whether the user or the whole store has reached the limit for this account of memory.
+    /// Whether the user or the whole store has reached the limit for this kind of memory.
     pub(super) fn is_full(&self, user: u64, account: Account) -> bool {
         self.accounts.is_full(user, account, &self.limits)
     }

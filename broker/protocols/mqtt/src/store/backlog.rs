@@ -1,4 +1,4 @@
-//! A persistent session's subscriptions and messages.
+//! A backlog: the subscriptions and the messages of one persistent MQTT session.
 //!
 //! ```text
 //!   lookups: the retained messages of new subscriptions ──┐
@@ -6,9 +6,14 @@
 //!      └──────────────────────────────────────────────────┘
 //! ```
 //!
-//! A delivery's packet id follows from its number, so every connection uses the same one. What was
-//! sent does not expire, and only a full account drops it. The client may hold its packet id, so
-//! that is released before it is used again.
+//! A delivery's packet id follows from its number, so every connection uses the same one. A message
+//! that was sent does not expire, and is only dropped to relieve a full account. The client may
+//! still hold its packet id then, so PUBREL releases the id before it is used again.
+//!
+//! The *owner* is the connection that is using the session. A *lookup* is the search for the
+//! retained messages of a new subscription. A *holder* is a counted reference to a stored message.
+//! An *account* counts memory or payload bytes against a limit, for each user and for the whole
+//! store. A *step* is a unit of the work budget that each log entry has.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,7 +30,7 @@ use super::{MissingMessage, Store};
 use crate::names::{SESSION_IDS, session_queue};
 use crate::wire::{self as mqtt, Handout, Limits, Subscription};
 
-/// No further delivery is made while the unfinished ones have this size.
+/// A session gets no further delivery while its unacknowledged ones have this size.
 const SENT_BYTES_MAX: u64 = 4 << 20;
 
 /// What the store keeps for one persistent session: its subscriptions, the messages that wait
@@ -41,8 +46,9 @@ pub(super) struct Backlog {
     waiting: VecDeque<Item>,
     /// The size of the waiting messages' bodies.
     size: u64,
+    /// The user towards whose limits the backlog's messages count.
     payer: Payer,
-    /// When the first waiting message has expired, in milliseconds since 1970.
+    /// When the first waiting message expires, in milliseconds since 1970.
     head_expires_ms: Option<u64>,
     /// The unfinished deliveries, ascending by number.
     sent: VecDeque<Sent>,
@@ -50,20 +56,22 @@ pub(super) struct Backlog {
     sent_bytes: u64,
     /// The number of the latest delivery.
     last_delivery: u64,
-    /// The most deliveries that may be unfinished, as the owner has last said; 0 without an owner.
+    /// The most deliveries that may be unfinished, as the session's connection has last said; 0
+    /// without a connection.
     credit: u32,
-    /// After a restore, the client may hold the packet ids of the deliveries up to this one for
-    /// messages that the backup lacks.
+    /// After a restore from a backup: the number of the last delivery whose packet id the client
+    /// may still hold for a message that the backup lacks. Otherwise 0.
     doubtful_upto: u64,
     /// How many messages the session has not got because of a limit, or because they had QoS 0
     /// and the client was absent.
     pub(super) dropped: u64,
-    /// `None` unless the policies for the name of the session's queue set anything that applies to
-    /// it.
+    /// What the policies for the session's RabbitMQ queue name set; `None` if they set nothing that
+    /// applies to a session.
     policy: Option<Box<Policy>>,
     /// The version of the store's settings that `policy` is from.
     policy_version: u64,
-    /// Whether the session is in `Store::due`, so that later entries continue to serve it.
+    /// Whether the session is listed in `Store::due`, so that later log entries continue the work
+    /// on its backlog.
     pub(super) is_due: bool,
 }
 
@@ -83,7 +91,7 @@ struct Sent {
     number: u64,
     /// `None` once the client has sent PUBREC.
     item: Option<Item>,
-    /// Whether an earlier owner may have passed it on.
+    /// Whether an earlier connection of the session may have sent the message to the client.
     is_repeat: bool,
 }
 
@@ -91,10 +99,10 @@ struct Sent {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Lookup {
     key: RoutingKey,
-    /// The routing key at which it goes on.
+    /// The routing key at which the search continues.
     from: RoutingKey,
-    /// Messages from this number on were retained after the subscription had begun, and arrive as
-    /// any other.
+    /// The search only takes messages with a lower number. The others were retained after the
+    /// subscription had begun, and reach the session as ordinary messages.
     before: u64,
 }
 
@@ -128,11 +136,12 @@ pub(super) struct BacklogLengths {
     pub(super) sent: u64,
 }
 
-/// How far [`Backlog::serve`] has come.
+/// Whether [`Backlog::serve`] has done all the work that a backlog needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Served {
     Completely,
-    /// The entry has run out of steps, or other sessions have to be served first.
+    /// Work is left: the log entry has used up its work budget, or other sessions have to be served
+    /// first.
     Partly,
 }
 
@@ -145,7 +154,7 @@ enum Settlement {
     Rejected,
 }
 
-/// What a change of a subscription does to the lookup for its filter.
+/// What a change of a subscription does to the search for its filter's retained messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LookupChange {
     End,
@@ -318,12 +327,13 @@ impl Backlog {
         self.policy.as_ref()?.expires_ms
     }
 
-    /// What the backlog adds to the account for sessions, in bytes.
+    /// The estimated memory of the backlog without its messages, in bytes.
     pub(super) fn memory(&self) -> u64 {
         SESSION_BYTES + self.filter_bytes
     }
 
-    /// Puts the backlog's messages on the accounts, which a snapshot leaves out.
+    /// After a snapshot was read: counts the backlog's messages towards its user's limits, because
+    /// a snapshot leaves those counts out.
     pub(super) fn finish_restore(&self, messages: &mut Messages) -> Result<(), MissingMessage> {
         for item in self.items() {
             if messages.find(item.message).is_none() {
@@ -378,15 +388,17 @@ impl Backlog {
             return false;
         }
 
-        // A session that drops nothing has to refuse when its user's accounts are full.
+        // A session that never drops messages has to refuse them at its user's limits for memory
+        // and payloads.
         let accounts = &messages.charges.accounts;
         let user = self.payer.user;
         accounts.is_full(user, Account::KeptBacklog, limits)
             || accounts.used_by(user, Account::KeptPayloads) >= limits.user_bytes
     }
 
-    /// How much the backlog can drop to relieve a full account, as a number of messages or of
-    /// bytes; 0 only if it can drop nothing.
+    /// How much the backlog can drop when the limit for `account` is exceeded: a number of
+    /// messages, or roughly of bytes if the limit is for payloads. It is 0 only if the backlog can
+    /// drop nothing.
     pub(super) fn droppable_amount(&self, account: Account, has_owner: bool) -> u64 {
         if self.payer.refuses {
             return 0;
@@ -402,8 +414,8 @@ impl Backlog {
         }
     }
 
-    /// Drops the oldest waiting message, or all that were sent if none waits. The backlog must have
-    /// [something to drop](Backlog::droppable_amount).
+    /// Drops the oldest waiting message, or the messages of all unfinished deliveries if none
+    /// waits. The backlog must have [something to drop](Backlog::droppable_amount).
     pub(super) fn shed(&mut self, messages: &mut Messages) {
         if self.waiting.is_empty() {
             self.dropped += self.items().count() as u64;
@@ -423,12 +435,13 @@ impl Backlog {
                 .is_some_and(|max| self.size + more_bytes > max)
     }
 
-    /// Whether a message waits, or a lookup may find one.
+    /// Whether a message waits to be sent, or a search for retained messages may still find one.
     fn has_unsent(&self) -> bool {
         !self.waiting.is_empty() || !self.lookups.is_empty()
     }
 
-    /// Whether the owner's credit, the size limit and the packet ids allow another delivery.
+    /// Whether the connection's credit, the size limit and the free packet ids allow another
+    /// delivery.
     fn has_credit(&self) -> bool {
         let has_free_id = self
             .sent
@@ -437,7 +450,8 @@ impl Backlog {
         self.sent.len() < self.credit as usize && self.sent_bytes < SENT_BYTES_MAX && has_free_id
     }
 
-    /// Appends a message to the waiting ones, and makes the backlog a holder of it.
+    /// Appends a message to the waiting ones, adds a reference to it, and counts it towards the
+    /// user's limits.
     pub(super) fn push(&mut self, item: Item, messages: &mut Messages) {
         messages.add_holder(item.message);
         messages.charge(self.payer, item.message);
@@ -445,8 +459,9 @@ impl Backlog {
         self.waiting.push_back(item);
     }
 
-    /// Counts a message as dropped that the session subscribes to, but does not get.
+    /// Counts a message as dropped: the session subscribes to it, but does not get it.
     pub(super) fn skip_message(&mut self, message: u64, messages: &mut Messages) {
+        // Adding and releasing a reference makes the drop appear in the queue's statistics.
         messages.add_holder(message);
         self.dropped += 1;
         messages.release_holder(message, Exit::MaxLen);
@@ -462,8 +477,8 @@ impl Backlog {
         }
     }
 
-    /// Removes the first waiting message from the list. The backlog still holds it, and pays for
-    /// it.
+    /// Removes the first waiting message from the list. The backlog keeps its reference to the
+    /// message, which still counts towards the user's limits.
     fn pop(&mut self, messages: &Messages) -> Option<Item> {
         let item = self.waiting.pop_front()?;
         self.size -= u64::from(messages.get(item.message).size);
@@ -482,8 +497,8 @@ impl Backlog {
         self.discard(item.message, reason, messages);
     }
 
-    /// Ends the backlog's holding of a message, which becomes a dead letter if the policy has a
-    /// dead-letter exchange.
+    /// Releases the backlog's reference to a message that it drops. The message becomes a dead
+    /// letter if the session's policy has a dead-letter exchange.
     fn discard(&mut self, message: u64, reason: Reason, messages: &mut Messages) {
         if reason == Reason::MaxLen {
             self.dropped += 1;
@@ -503,8 +518,9 @@ impl Backlog {
         messages.release_holder(message, exit);
     }
 
-    /// Applies the latest policies, drops the messages that have expired, sends those that the
-    /// owner has credit for, and drops those that exceed a limit.
+    /// Brings the backlog up to date: applies the latest policies, drops the messages that have
+    /// expired, sends those that the connection has credit for, and drops those that exceed a
+    /// limit.
     pub(super) fn serve(
         &mut self,
         id: &ClientId,
@@ -536,7 +552,7 @@ impl Backlog {
                 return Served::Completely;
             }
 
-            // A lookup that finds nothing takes turns with the other sessions.
+            // A long search for retained messages that finds nothing yields to the other sessions.
             if !messages.has_steps() || steps == PAGE_KEYS {
                 return Served::Partly;
             }
@@ -553,8 +569,9 @@ impl Backlog {
         }
     }
 
-    /// Sends the first waiting message if it is older than the first lookup's subscription.
-    /// Otherwise advances that lookup, and sends what it finds.
+    /// Sends the session's next message. That is the first waiting one, unless an older
+    /// subscription still has retained messages to get. Then the search for those advances by one
+    /// routing key, and a match is sent.
     fn send_next(&mut self, session: SessionId, messages: &mut Messages, store: &Store) {
         let lookup_end = self
             .lookups
@@ -574,8 +591,8 @@ impl Backlog {
         }
     }
 
-    /// Applies the latest policies to the backlog, and moves its messages to the accounts that
-    /// follow from those and from its user.
+    /// Applies the latest policies to the backlog. If the session's user or its overflow policy has
+    /// changed, moves the usage of its messages to the counters that now apply.
     pub(super) fn follow_policies(
         &mut self,
         id: &ClientId,
@@ -619,7 +636,8 @@ impl Backlog {
         (expires_ms < u64::MAX).then_some(expires_ms)
     }
 
-    /// Visits one retained message for the first lookup. Returns it if the session has to get it.
+    /// Advances the oldest search for retained messages by one routing key. Returns that key's
+    /// message if the session has to get it.
     fn next_retained(&mut self, messages: &mut Messages, store: &Store) -> Option<Item> {
         let lookup = self.lookups.front_mut()?;
         let subscription = self.subscriptions[&lookup.key];
@@ -649,7 +667,7 @@ impl Backlog {
         })
     }
 
-    /// Delivers a message to the owner, and records the delivery as unfinished.
+    /// Delivers a message to the session's connection, and records the delivery as unfinished.
     fn send(&mut self, session: SessionId, item: Item, messages: &mut Messages) {
         let previous = self
             .sent
@@ -669,8 +687,8 @@ impl Backlog {
         messages.effects.push(effect);
     }
 
-    /// The effect that sends a delivery to the owner. `previous` is the number of the last earlier
-    /// delivery that still has its message, or 0.
+    /// The effect that sends a delivery to the session's connection. `previous` is the number of
+    /// the last earlier delivery that still has its message, or 0.
     fn delivery_effect(
         &self,
         session: SessionId,
@@ -690,7 +708,8 @@ impl Backlog {
         handout.to_effect(session, messages.get(item.message).log_ref)
     }
 
-    /// Sends the owner the unfinished deliveries again whose numbers are above `after`.
+    /// Sends the unfinished deliveries whose numbers are above `after` to the session's connection
+    /// again.
     pub(super) fn resend(
         &self,
         session: SessionId,
@@ -714,8 +733,9 @@ impl Backlog {
         }
     }
 
-    /// Takes the message out of the delivery at position `at` of `sent`, and off the accounts. The
-    /// caller has to release it. Returns `None` if PUBREC has taken the message already.
+    /// Takes the message out of the delivery at position `at` of `sent`, and stops counting it
+    /// towards the user's limits. The caller has to release the reference to the message. Returns
+    /// `None` if the delivery has no message any more, as after PUBREC.
     fn take_sent_message(&mut self, at: usize, messages: &mut Messages) -> Option<Item> {
         let item = self.sent[at].item.take()?;
         self.sent_bytes -= u64::from(messages.get(item.message).log_ref.len);
@@ -724,7 +744,9 @@ impl Backlog {
         Some(item)
     }
 
-    /// Applies what the owner reports about its deliveries, and takes over its new credit.
+    /// Applies the acknowledgements and rejections that the session's connection reports, and
+    /// stores its new credit. Also takes back or repeats deliveries if the connection asks for
+    /// that.
     pub(super) fn settle(
         &mut self,
         session: SessionId,
@@ -773,8 +795,9 @@ impl Backlog {
         }
     }
 
-    /// Turns the deliveries whose numbers are above `after`, which the owner has not passed on to
-    /// its client, back into waiting messages. Stops at one that an earlier owner may have sent.
+    /// Turns the deliveries whose numbers are above `after`, which the connection has not passed on
+    /// to its client, back into waiting messages. Goes from the newest one back, and stops at one
+    /// that an earlier connection may have sent.
     fn requeue_unsent(&mut self, after: u64, messages: &mut Messages) {
         while let Some(last) = self.sent.back().copied() {
             if last.number <= after || last.is_repeat {
@@ -794,8 +817,9 @@ impl Backlog {
         }
     }
 
-    /// Marks the unfinished deliveries as repeats for the next owner. Those with QoS 0 are removed,
-    /// because such a message is never sent twice.
+    /// Handles the end of the session's connection: marks the unfinished deliveries as repeats for
+    /// the next connection. Those with QoS 0 are removed, because such a message is never sent
+    /// twice.
     pub(super) fn on_owner_ended(&mut self, messages: &mut Messages) {
         self.credit = 0;
         self.remove_sent(Exit::Acknowledged, messages, |item, _| {

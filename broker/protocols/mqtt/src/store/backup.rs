@@ -1,9 +1,9 @@
-//! What a backup has of the store: first the sessions, each with its will, and then all other
-//! messages.
+//! What a backup has of the MQTT store: first the sessions, each with its will, and then all other
+//! messages. A *backlog* has the messages of one persistent session.
 //!
-//! A backup has no packet ids. By the time of a restore, a client has used its own ids for other
-//! messages, which would be taken for repeats. And the client may hold any of the broker's ids, so
-//! each of those is released before it is used again: see [`crate::wire::Handout`].
+//! A backup has no packet ids. By the time of a restore, a client has reused its own ids for other
+//! messages, which the store would mistake for repeats. And the client may hold any of the broker's
+//! ids, so PUBREL releases each of those before it is used again: see [`crate::wire::Handout`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ use super::messages::{LoggedMessage, Messages};
 use super::{Client, Store, StoreMachine};
 use crate::wire::{Hold, Saved, SavedCopy, SavedSession, Subscribe};
 
-/// One backlog's copy of a message.
+/// One persistent session's copy of a message.
 struct BacklogCopy {
     message: u64,
     client_id: ClientId,
@@ -99,8 +99,8 @@ impl StoreMachine {
         copies
     }
 
-    /// The records of the messages other than wills, each with its holders. They are encoded only
-    /// when they are read.
+    /// The backup records of the messages other than wills. Each says which sessions have the
+    /// message, and whether it is retained. A record is encoded only when it is read.
     fn message_records(&self) -> impl Iterator<Item = SavedMessage> + use<> {
         let wills: BTreeSet<u64> = self
             .saved_clients()
@@ -194,8 +194,8 @@ impl StoreMachine {
 }
 
 impl Messages {
-    /// Adds a record of a backup. Limits do not refuse it, and what clients have stored meanwhile
-    /// stays. Only a malformed record is refused.
+    /// Restores one record of a backup: a session or a message. Limits do not refuse it, and what
+    /// clients have stored meanwhile stays. Only a malformed record is refused.
     pub(super) fn restore(
         &mut self,
         store: &mut Store,

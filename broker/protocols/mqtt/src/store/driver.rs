@@ -1,6 +1,9 @@
-//! The leader of a store tells the metadata of its filters, deletes the queues that no session
-//! holds, cancels the wills of users who have lost their permissions, and writes old messages
-//! again.
+//! The work that only the leader of an MQTT store does. It copies the store's subscription filters
+//! to the metadata, deletes the queues that no MQTT session uses, cancels the wills of users who
+//! have lost their permissions, and copies old messages to new log entries.
+//!
+//! An *announcement* is a connection's notice that it is about to declare a queue. The leader later
+//! checks whether that queue was left orphaned.
 
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 use warren_cluster::GroupId;
@@ -22,20 +25,22 @@ use crate::wire::{CancelWill, Checked, Numbers, Rewrite, WillLease, request::Kin
 /// The most queues whose deletion the leader asks for in one interval.
 const DELETIONS_MAX: usize = 256;
 
-/// The time between two rounds of deleting queues and checking wills, and before a failed change of
-/// filters is repeated.
+/// The interval at which the leader deletes queues and checks wills. It is also the delay before a
+/// failed change of the metadata's filters is repeated.
 const INTERVAL_MS: u64 = 1_000;
 
 /// The leader checks the permission for a delayed will within this time before the will is due.
 const WILL_LEAD_MS: u64 = 2 * INTERVAL_MS;
 
-/// The most announced queues that the leader checks in one interval.
+/// The most newly declared queues that the leader checks for being orphaned in one interval.
 const CHECKS_MAX: usize = 4_096;
 
-/// A batch of rewritten messages ends at this size. Only one is on its way at a time.
+/// A batch of messages that are copied to a new log entry ends at this size. Only one such batch is
+/// proposed at a time.
 const REWRITE_BYTES: usize = 256 << 10;
 
-/// A batch of messages that a [sweep](super::rewrite) writes to the log again.
+/// A batch of messages that the leader [writes to the log again](super::rewrite), so that their old
+/// log entries can be freed.
 struct RewriteBatch {
     /// The request for the batch's first message.
     first: Rewrite,
@@ -55,7 +60,8 @@ struct PendingChange {
 #[derive(Default)]
 struct RoutingPause {
     until_ms: u64,
-    /// The store's last routed change when the pause began. The pause ends early if that moves.
+    /// The number of the last change of filters that was in force on all nodes when the pause
+    /// began. The pause ends early if that number moves.
     routed: u64,
 }
 
@@ -64,6 +70,7 @@ struct RoutingPause {
 pub(super) struct StoreDriver {
     /// When this leader has last deleted queues and checked wills.
     cleaned_up_ms: u64,
+    /// When this replica became the leader, by this node's clock.
     elected_ms: u64,
     /// How far the store's time was ahead of this node's clock when this leader last worked.
     ahead_ms: i64,
@@ -131,7 +138,7 @@ impl StoreDriver {
             }
         };
 
-        // The proposed batch has been applied once the sweep has another first message.
+        // The proposed batch has been applied once another message is the first one to be copied.
         if let Some(rewrites) = &self.rewrites
             && rewrites.writer.is_none()
             && rewrites.first != first
@@ -165,8 +172,9 @@ impl StoreDriver {
         Ok(rewrites.writer.take())
     }
 
-    /// When to check an announcement that is due at `due_ms` in the store's time. A new leader
-    /// waits anew, because its clock may be ahead.
+    /// When the leader checks an announced queue for being orphaned, by this node's clock. `due_ms`
+    /// is in the store's time. A new leader waits the whole grace period again, because its clock
+    /// may be ahead.
     fn check_ms(&self, due_ms: u64) -> u64 {
         if due_ms == 0 {
             0
@@ -180,7 +188,8 @@ impl StoreDriver {
         store_ms.saturating_sub_signed(self.ahead_ms)
     }
 
-    /// When the leader has to delete a queue, or to check an announcement or a will.
+    /// When the leader next has to delete a queue, to look for orphaned queues, or to check the
+    /// permission for a will.
     fn next_clean_up_ms(&self, store: &Store) -> Option<u64> {
         let deletion_ms = if store.pending_deletions.is_empty() {
             let oldest = store.announcements().next();
@@ -207,8 +216,8 @@ impl StoreDriver {
         }
     }
 
-    /// Looks for the queues of the announcements that are due, and reports those without a binding.
-    /// Returns `None` if no announcement is due.
+    /// Looks up the announced queues whose grace period is over. Returns the request that tells the
+    /// store which of them have no binding, or `None` if no check is due.
     fn check_announcements(
         &self,
         store: &Store,
@@ -235,7 +244,8 @@ impl StoreDriver {
 /// Asks the metadata to delete the queues that are pending deletion. Returns the request that tells
 /// the store of those that are gone already, if there are any.
 fn delete_queues(replica: &QueueReplica, catalog: &Catalog) -> Option<Request> {
-    // Below its routing version, this node may not have heard of a queue's declaration yet.
+    // A group id above the catalog's routing version may be that of a queue whose declaration this
+    // node has not heard of yet.
     let is_gone =
         |group: &GroupId| !catalog.has_queue(*group) && catalog.routing_version() >= *group;
     let pending = store_machine(replica).store.pending_deletions();
@@ -276,7 +286,8 @@ impl Driver for StoreDriver {
         [clean_up_ms, routing_ms].into_iter().flatten().min()
     }
 
-    /// Deletes queues and cancels wills. A group id is never used again, so a late or repeated
+    /// Deletes the queues that no session uses, looks for orphaned queues, and cancels forbidden
+    /// wills, at most once in each interval. A group id is never used again, so a late or repeated
     /// deletion does no harm.
     fn wake(&mut self, replica: &mut QueueReplica, now_ms: u64) {
         if now_ms.abs_diff(self.cleaned_up_ms) < INTERVAL_MS {
@@ -289,7 +300,8 @@ impl Driver for StoreDriver {
         let mut requests = Vec::new();
         requests.extend(delete_queues(replica, &catalog));
 
-        // Without the read lease, the catalog may lack a binding or a permission.
+        // Without the node's read lease on the metadata, its catalog may be stale, and lack a
+        // binding or a permission.
         if has_lease {
             let store = &store_machine(replica).store;
             let vhost = &replica.queue().vhost;
@@ -312,7 +324,8 @@ impl Driver for StoreDriver {
     }
 }
 
-/// Whether the will is a local user's, who may no longer publish it.
+/// Whether the will belongs to a user of the broker's own user table who has lost the permission to
+/// publish it.
 fn is_forbidden(catalog: &Catalog, vhost: &str, id: &ClientId, will: &Will) -> bool {
     let WillLease {
         exchange,

@@ -1,8 +1,12 @@
 //! Gives messages to the persistent sessions that subscribe to them.
 //!
-//! A message for a whole fleet is one command, and each session gets a reference to it. One entry
-//! does a bounded amount of that. While messages are left, the leader holds publishes back, so
-//! other requests and the thread's other queues go on.
+//! A message for a whole fleet of devices is one command, and each session gets a reference to it.
+//! One log entry does a bounded amount of that work, which is counted in *steps*. While messages
+//! are left, the leader holds publishes back, so other requests and the thread's other queues go
+//! on.
+//!
+//! A *backlog* has the messages of one persistent session. An *account* counts memory or payload
+//! bytes against a limit, for each user and for the whole store.
 
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
@@ -19,14 +23,17 @@ use super::{Client, Store};
 use crate::names::is_hidden;
 use crate::wire::Limits;
 
-/// A full account drops messages until it is below its limit by the limit divided by this. Doing so
-/// looks at all sessions, so it must not happen for every message.
+/// When sessions exceed a limit for memory or payloads, messages are dropped until the usage is
+/// below the limit by the limit divided by this. Dropping looks at all sessions, so it must not
+/// happen for every message.
 const RELIEF_DIVISOR: u64 = 32;
 
-/// A backlog drops its length divided by this before the longest backlog is chosen again.
+/// When messages are dropped for a limit, the session with the most messages drops their amount
+/// divided by this. Then the session with the most is chosen again.
 const SHED_DIVISOR: u64 = 8;
 
-/// A holder of a message that has yet to be matched with the subscriptions.
+/// A stored message that has yet to be matched with the subscriptions. It counts as one reference
+/// to that message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Unmatched {
     pub(super) message: u64,
@@ -40,7 +47,7 @@ pub(super) struct Unmatched {
 struct Receivers {
     /// Ascending by client id, each with the QoS that it gets.
     sessions: Vec<(ClientId, Qos)>,
-    /// What it has cost to find them.
+    /// The work that the search for the sessions has cost, in units of a log entry's work budget.
     steps: usize,
 }
 
@@ -51,7 +58,8 @@ impl Client {
         qos > Qos::AtMostOnce || self.owner.is_some() || limits.keeps_qos_0
     }
 
-    /// How much the session can drop to relieve this account, in messages or in bytes.
+    /// How much the session can drop when the limit for `account` is exceeded, in messages or in
+    /// bytes.
     fn droppable_amount(&self, account: Account) -> u64 {
         self.backlog.as_ref().map_or(0, |backlog| {
             backlog.droppable_amount(account, self.owner.is_some())
@@ -87,7 +95,8 @@ impl Store {
         Receivers { sessions, steps }
     }
 
-    /// Whether one of a message's sessions is full, and has a policy to refuse it.
+    /// Whether a session that subscribes to the message is full, and has a policy to refuse new
+    /// messages.
     pub(super) fn is_refused(&self, message: &Summary, messages: &Messages) -> bool {
         if self.refusing == 0 {
             return false;
@@ -126,7 +135,8 @@ impl Messages {
         store.unmatched.push_back(unmatched);
     }
 
-    /// Gives the queued messages to their subscribers, as far as the entry has steps left.
+    /// Gives the queued messages to their subscribers, until the work budget of the current log
+    /// entry is used up.
     pub(super) fn fan_out(&mut self, store: &mut Store) {
         while self.has_steps()
             && let Some(unmatched) = store.unmatched.pop_front()
@@ -135,7 +145,8 @@ impl Messages {
         }
     }
 
-    /// Gives one message to its subscribers, and then relieves the accounts that it has filled.
+    /// Gives one message to the sessions that subscribe to it. Then drops old messages if their
+    /// users or the store exceed a limit for memory or payloads.
     fn fan_out_message(&mut self, store: &mut Store, unmatched: &Unmatched) {
         let receivers = store.receivers(&unmatched.summary);
         let mut users = BTreeSet::new();
@@ -199,7 +210,8 @@ impl Messages {
         self.serve_and_put_back(store, id.clone(), client);
     }
 
-    /// How much a user's backlogs have on an account, or all backlogs if `user` is `None`.
+    /// How many bytes of one kind the messages of a user's sessions use, or those of all sessions
+    /// if `user` is `None`.
     fn backlog_usage(&self, user: Option<u64>, account: Account) -> u64 {
         let accounts = &self.charges.accounts;
         match user {
@@ -208,8 +220,9 @@ impl Messages {
         }
     }
 
-    /// Drops messages if a user's account exceeds `limit`, or the store's if `user` is `None`. The
-    /// longest backlogs of the users who use most go first.
+    /// Drops messages of persistent sessions if a user's usage of the kind `account` exceeds
+    /// `limit`, or the whole store's if `user` is `None`. The longest backlogs of the users who use
+    /// most go first.
     fn relieve(&mut self, store: &mut Store, user: Option<u64>, account: Account, limit: u64) {
         if self.backlog_usage(user, account) <= limit {
             return;
@@ -262,8 +275,9 @@ impl Messages {
         }
     }
 
-    /// Serves the backlog of a session that was [taken](Store::take_client), and puts the session
-    /// back. If work is left over, a later entry continues it.
+    /// Sends, expires and drops the messages of a session that was [taken](Store::take_client) out
+    /// of the store, and puts the session back. If work is left over, a later log entry continues
+    /// it.
     pub(super) fn serve_and_put_back(
         &mut self,
         store: &mut Store,
@@ -280,8 +294,8 @@ impl Messages {
         store.put_client(id, client);
     }
 
-    /// Serves the sessions that earlier entries have left over, each at most once, as far as the
-    /// entry has steps left.
+    /// Continues the work on the backlogs that earlier log entries have left unfinished, each at
+    /// most once, until this entry's work budget is used up.
     pub(super) fn serve_due(&mut self, store: &mut Store) {
         for _ in 0..store.due.len() {
             if !self.has_steps() {
@@ -302,8 +316,8 @@ impl Messages {
         }
     }
 
-    /// Serves the sessions that the latest policies have not reached, as far as the entry has steps
-    /// left.
+    /// Applies changed policies to the sessions that do not have them yet, until the work budget of
+    /// the current log entry is used up.
     pub(super) fn apply_new_policies(&mut self, store: &mut Store) {
         while self.has_steps()
             && let Some(from) = store.unreviewed.take()

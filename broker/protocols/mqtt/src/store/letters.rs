@@ -1,9 +1,13 @@
 //! The messages that the store publishes: wills, retained messages, and a persistent session's
 //! publishes with QoS 2.
 //!
-//! In one step it retains such a message, gives it to its own sessions, and makes a dead letter of
-//! it for all other queues. So all subscribers get the retained messages of a topic in the order in
-//! which they are stored, and each gets them once.
+//! In one command, the store retains such a message, queues it for its own sessions, and makes a
+//! dead letter of it for all other queues. So all subscribers get the retained messages of a topic
+//! in the order in which they are stored, and each gets them once.
+//!
+//! Such a *dead letter* has not failed: the store only uses the mechanism by which queues pass
+//! messages on to each other. A connection *forwards* a publish when it sends it through the store
+//! instead of straight to the exchange.
 
 use std::ops::RangeInclusive;
 
@@ -21,16 +25,17 @@ use super::{Client, Store};
 use crate::names::SMALL_WILL_BYTES;
 use crate::wire::{self as mqtt, WillLease, answer, answer::Kind as Answer};
 
-/// How many packet ids a session may have unreleased while [`Account::Sessions`] is full. They cost
-/// what a session does.
+/// How many QoS 2 packet ids a session may have waiting for PUBREL while the memory limit for
+/// sessions ([`Account::Sessions`]) is reached. So many take as much memory as the session itself.
 const UNRELEASED_MIN: usize = 64;
 
-/// How long a client waits for its last will to arrive. Wills can be held up by the inbox of an
-/// unreachable node, until that is deleted after five seconds.
+/// The longest time for which a reconnecting client waits for its previous will to reach all
+/// queues. Wills can be held up by the inbox queue of an unreachable node, until that is deleted
+/// after five seconds.
 const WILL_WAIT_MS: u64 = 8_000;
 
-/// A client's will: a message that is published after its connection has ended. The will counts
-/// as a holder of that message.
+/// A client's will: a message that is published after its connection has ended. The will is one of
+/// the counted references that keep that message in the store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Will {
     pub(super) delay_s: u32,
@@ -38,6 +43,7 @@ pub(super) struct Will {
     /// The size of its publish payload.
     pub(super) len: u32,
     pub(super) summary: Summary,
+    /// What is needed to check that the user may still publish the will.
     pub(super) lease: WillLease,
 }
 
@@ -50,7 +56,7 @@ pub(super) struct Letter {
     will_len: Option<u32>,
 }
 
-/// What a session decides about a publish that its owner forwards.
+/// What the store decides about a publish that a connection has sent through it.
 enum Admission {
     /// The publish is new, and is published.
     Publish,
@@ -60,7 +66,8 @@ enum Admission {
 }
 
 impl Letter {
-    /// What the dead letter adds to its user's accounts until all its queues have it.
+    /// The memory and the payload bytes that the message counts towards its user's limits until all
+    /// its queues have it.
     fn usage(&self) -> Usage {
         let memory = MESSAGE_BYTES + accounts::name_bytes(self.client.len());
         match self.will_len {
@@ -74,7 +81,8 @@ impl Letter {
 }
 
 impl Store {
-    /// Records the dead letter with this number in the accounts and the indexes.
+    /// Records a will or a forwarded publish that is on its way to other queues as the dead letter
+    /// with this number. Updates the usage counts and the indexes.
     pub(super) fn add_letter(&mut self, number: u64, letter: Letter) {
         self.accounts.add(letter.user, letter.usage());
         if letter.will_len.is_some() {
@@ -85,8 +93,9 @@ impl Store {
         self.letters.insert(number, letter);
     }
 
-    /// Forgets the dead letters with these numbers, which are gone, and tells the clients that have
-    /// forwarded them.
+    /// Forgets the wills and forwarded publishes that were on their way to other queues as the dead
+    /// letters with these numbers. Tells the publishers' connections how many of their publishes
+    /// are left.
     pub(super) fn forget_letters(&mut self, numbers: RangeInclusive<u64>, out: &mut Vec<Effect>) {
         let mut senders = Vec::new();
         for (number, letter) in self.letters.extract_if(numbers, |_, _| true) {
@@ -112,7 +121,8 @@ impl Store {
         }
     }
 
-    /// How far the messages have come that a client id has forwarded.
+    /// The progress of the publishes that a client has sent through the store: the number of the
+    /// last one, and how many have not reached all their queues.
     pub(super) fn forward_progress(&self, id: &ClientId, client: &Client) -> mqtt::Forwarded {
         mqtt::Forwarded {
             number: client.last_forward,
@@ -120,7 +130,8 @@ impl Store {
         }
     }
 
-    /// Tells a client's owner how far its forwarded messages have come, if it has any.
+    /// Tells a client's connection how far the publishes have come that the client has sent through
+    /// the store, if there were any.
     pub(super) fn send_forward_progress(&self, id: &ClientId, out: &mut Vec<Effect>) {
         if let Some(client) = self.clients.get(id)
             && let Some(owner) = client.owner
@@ -142,8 +153,9 @@ impl Store {
         absent.filter_map(|(_, id)| self.clients[id].will.as_deref().map(|will| (id, will)))
     }
 
-    /// Whether the limits let the user store a will whose payload has `len` bytes, in place of that
-    /// of the client `known`. A will that is kept will be sent, so it can only be refused now.
+    /// Whether the limits let the user store a will whose payload has `len` bytes, in place of the
+    /// will of the existing session `known`. A will that is stored is not checked against the
+    /// limits again, so it can only be refused now.
     pub(super) fn may_keep_will(&self, user: u64, len: u32, known: Option<&Client>) -> bool {
         let replaced_len = known
             .and_then(|known| known.will.as_ref())
@@ -155,8 +167,8 @@ impl Store {
 }
 
 impl Messages {
-    /// Retains a message if it has that flag, makes a dead letter of it for the other queues, and
-    /// has it matched with the store's own subscriptions.
+    /// Publishes a will or a forwarded message: retains it if it has that flag, sends it to the
+    /// other queues by the dead-letter mechanism, and queues it for the store's own subscribers.
     fn publish(&mut self, store: &mut Store, unmatched: Unmatched, letter: Letter) {
         let message = unmatched.message;
         let summary = &unmatched.summary;
@@ -178,8 +190,8 @@ impl Messages {
         self.enqueue(store, unmatched);
     }
 
-    /// Publishes a message that a connection has forwarded, unless a limit refuses it or its packet
-    /// id shows that it is a repeat.
+    /// Publishes a message that a connection has sent through the store, unless a limit refuses it
+    /// or its packet id shows that it is a repeat.
     pub(super) fn forward(
         &mut self,
         store: &mut Store,
@@ -195,8 +207,8 @@ impl Messages {
         let user = client_id.as_ref().map_or(0, |id| store.clients[id].user);
         let mut is_refused = false;
 
-        // A salvage checks nothing: it may have missed the Connect or a Release, and the publish
-        // was confirmed.
+        // While the log is salvaged after a lost entry, nothing is checked: that entry may have had
+        // the Connect or a Release, and the publish was confirmed.
         if self.base.salvage_since.is_none() {
             let cannot_retain = summary.retain && !self.may_retain(store, user, log_ref, &summary);
             is_refused = store.is_refused(&summary, self);
@@ -237,7 +249,8 @@ impl Messages {
         RequestOutcome::Accepted
     }
 
-    /// Whether the client's last will is still on its way, and the client has to wait for that.
+    /// Whether the will of the client's previous connection is still on its way to other queues, so
+    /// that the client's Connect has to wait.
     pub(super) fn awaits_will(&self, store: &Store, id: &ClientId) -> bool {
         let last = store
             .sent_wills
@@ -313,8 +326,9 @@ impl Messages {
 }
 
 impl Client {
-    /// Decides on a publish that the owner forwards, and records its number and its packet id.
-    /// `is_store_full` says whether a limit of the store refuses a new publish.
+    /// Decides on a publish that the client's connection has sent through the store, and records
+    /// its number and its packet id. `is_store_full` says whether a limit of the store refuses a
+    /// new publish.
     fn admit(
         &mut self,
         forward: &mqtt::Forward,
@@ -328,8 +342,8 @@ impl Client {
         if is_full && forward.is_repeated {
             self.is_refused = true;
         }
-        // An owner that is refused for good must not take its messages for delivered, and go past
-        // the store.
+        // A connection that is refused for good gets no further progress. It would conclude that
+        // its messages have arrived, and send the next ones directly, past the refused one.
         if !self.is_refused {
             self.last_forward = forward.number;
         }

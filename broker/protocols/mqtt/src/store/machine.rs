@@ -1,5 +1,9 @@
-//! The store as a replicated state machine: implements [`Rules`], the hooks that the base of all
-//! machines calls for entries, commands, snapshots and backups.
+//! The MQTT store as a replicated state machine: implements [`Rules`], the hooks that the code
+//! common to all queue machines (the *base*) calls for log entries, commands, snapshots and
+//! backups.
+//!
+//! A *call* is a command that carries a request of `mqtt.proto`. A *step* is a unit of the work
+//! budget that each log entry has.
 
 use std::ops::Range;
 
@@ -38,7 +42,7 @@ const NO_LIMITS: Limits = Limits {
 /// The estimated size of a session in a snapshot without its names, in bytes.
 const SNAPSHOT_BYTES_PER_CLIENT: u64 = 128;
 
-/// A snapshot has about one byte for this many that the account for sessions counts.
+/// For estimating a snapshot's size: the memory that is counted for sessions, divided by this.
 const ACCOUNT_BYTES_PER_SNAPSHOT_BYTE: u64 = 8;
 
 /// The state of one virtual host's store.
@@ -53,7 +57,8 @@ impl StoreMachine {
     pub(super) fn log_refs(&self) -> impl Iterator<Item = LogRef> {
         self.messages.iter_from(0).map(|(_, kept)| kept.log_ref)
     }
-    /// Handles the sessions whose deadlines have passed, as far as the entry has steps left.
+    /// Handles the sessions whose expiry, will or first message is due, until the work budget of
+    /// the current log entry is used up.
     fn act_on_deadlines(&mut self, now_ms: u64) {
         while self.messages.has_steps()
             && let Some((due_ms, id)) = self.store.deadlines.first()
@@ -84,8 +89,8 @@ impl StoreMachine {
         if let Some(backlog) = &mut client.backlog {
             let sent_bytes_before = backlog.sent_bytes();
             backlog.remove_messages(Exit::Lost, messages, is_lost);
-            // The owner may wait for a delivery that will not come. The next owner begins with what
-            // is left.
+            // The connection may wait for a delivery that will not come, so it is closed. The
+            // client's next connection begins with what is left.
             if backlog.sent_bytes() < sent_bytes_before
                 && let Some(owner) = client.owner
             {
@@ -115,8 +120,8 @@ impl Rules for StoreMachine {
         &mut self.messages.base
     }
 
-    /// Does the work that is due or was left over. Each kind of work gets a whole budget of steps,
-    /// so that none keeps the others waiting.
+    /// Begins a log entry with the work that is due, or that earlier entries have left over. Each
+    /// kind of work gets a whole work budget, so that none keeps the others waiting.
     fn open_entry(&mut self, entry: &LogEntry<'_>, out: &mut Vec<Effect>) {
         self.messages.base.open_entry(entry.meta);
 
@@ -162,8 +167,9 @@ impl Rules for StoreMachine {
         Some(earliest_ms.max(self.base().now_ms + 1))
     }
 
-    /// Publishes wait while earlier ones are not matched with the subscriptions yet. Calls pass
-    /// them only up to a bound, because a call can have a message too.
+    /// Decides which commands the next log entry may have. Publishes wait while earlier ones are
+    /// not matched with the subscriptions yet. MQTT requests overtake them only until a bound of
+    /// unmatched messages, because a request can carry a message too.
     fn next_entry(&self, _: u64, _: &dyn Fn() -> bool) -> NextEntry {
         let unmatched = self.store.unmatched.len();
         let commands = if unmatched == 0 {
@@ -179,8 +185,8 @@ impl Rules for StoreMachine {
         }
     }
 
-    /// Gives a message to its subscribers. If one of them refuses it, the others get it all the
-    /// same, unless it is from a queue that will send it again.
+    /// Gives a message to the persistent sessions that subscribe to it. If a full session refuses
+    /// it, the others get it all the same, unless it is from a queue that will send it again.
     fn publish(&mut self, _: u32, message: &Arrival<'_>, _: &mut Vec<Effect>) -> Verdict {
         let Self { messages, store } = self;
         let LoggedMessage { log_ref, summary } = LoggedMessage::from_arrival(message);

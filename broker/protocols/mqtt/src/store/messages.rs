@@ -1,7 +1,10 @@
-//! The messages that a store keeps, by their numbers.
+//! The messages that an MQTT store keeps, by their numbers.
 //!
-//! A message is kept once, however many *holders* it has: a will, a retained value, each session
-//! that it waits for. In the queue's statistics, each holder counts as a message.
+//! A message is kept once, however many *holders* it has. A holder is a counted reference: a will,
+//! a retained value, or a session that the message waits for. In the queue's statistics, each
+//! holder counts as a message.
+//!
+//! A *step* is a unit of the work budget that each log entry has.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +18,8 @@ use warren_proto::record::{Exit, Stored};
 
 use super::accounts::{Charges, Payer};
 
-/// The messages of a store, with the machine's base and the budget of the current entry.
+/// The messages of an MQTT store, with the state that all queue machines have (`base`), and the
+/// work budget of the current log entry.
 #[derive(Clone, Debug)]
 pub(super) struct Messages {
     pub(super) base: Base,
@@ -27,11 +31,12 @@ pub(super) struct Messages {
     holders: u64,
     /// The sum of [`KeptMessage::deliveries`] over all messages.
     deliveries: u64,
+    /// The memory and the payload bytes of the messages in backlogs, by user.
     pub(super) charges: Charges,
     /// What the command that is being applied has caused, other than its answer.
     pub(super) effects: Vec<Effect>,
-    /// How much more the entry that is being applied may do for sessions. What is left over waits
-    /// for the next one.
+    /// The remaining work budget of the log entry that is being applied. Work beyond it waits for
+    /// the next entry.
     steps_left: usize,
 }
 
@@ -41,8 +46,10 @@ pub(super) struct KeptMessage {
     pub(super) log_ref: LogRef,
     /// The size of its body.
     pub(super) size: u32,
+    /// The reference count: how many wills, retained values, sessions and pending matches need the
+    /// message.
     holders: u32,
-    /// How many of its holders are unfinished deliveries.
+    /// How many of the references to the message are unfinished deliveries.
     deliveries: u32,
     pub(super) is_retained: bool,
     /// When the message has arrived, in milliseconds since 1970.
@@ -111,7 +118,7 @@ impl Messages {
         }
     }
 
-    /// Copies the messages onto another base, for a backup snapshot.
+    /// Copies the messages for a backup snapshot. The copy has `base` as its common queue state.
     pub(super) fn copy(&self, base: Base) -> Self {
         Self {
             base,
@@ -126,7 +133,8 @@ impl Messages {
         self.kept.len()
     }
 
-    /// The store's lengths as a queue, in which each holder counts as a message.
+    /// The store's message counts as those of a queue. Each reference to a message counts as one
+    /// message.
     pub(super) fn contents(&self) -> Stats {
         Stats {
             ready: self.holders - self.deliveries,
@@ -141,16 +149,16 @@ impl Messages {
         self.last_number + 1
     }
 
-    /// The message with this number; `None` if it has no holder left.
+    /// The message with this number; `None` if its last reference was released.
     pub(super) fn find(&self, number: u64) -> Option<&KeptMessage> {
         self.kept.get(&number)
     }
 
-    /// The message with this number, which the caller holds.
+    /// The message with this number, to which the caller has a reference.
     ///
     /// # Panics
     ///
-    /// If the message has no holder.
+    /// If the store does not keep the message.
     pub(super) fn get(&self, number: u64) -> &KeptMessage {
         self.find(number)
             .expect("a message is kept while it has holders")
@@ -169,7 +177,7 @@ impl Messages {
             .map(|(number, kept)| (*number, kept))
     }
 
-    /// Refills the budget of steps, which bounds the work of one log entry.
+    /// Refills the work budget, which bounds how much one log entry does.
     pub(super) fn renew_steps(&mut self) {
         self.steps_left = self.base.config.bounds.expired_max;
     }
@@ -182,11 +190,11 @@ impl Messages {
         self.steps_left = self.steps_left.saturating_sub(steps);
     }
 
-    /// Adds a message with one holder, and returns its number. Its entry may be an earlier one that
-    /// is live.
+    /// Adds a message with a reference count of one, and returns its number. `log_ref` may point
+    /// into an earlier log entry, if that still has live messages.
     pub(super) fn keep(&mut self, log_ref: LogRef, message: &Summary) -> u64 {
         let time_ms = self.base.now_ms;
-        // A TTL of 0 lets a message reach those who have credit now.
+        // A TTL of 0 still lets a message reach the sessions that can take it at once.
         let expires_ms = message
             .ttl_ms
             .map_or(u64::MAX, |ttl_ms| time_ms.saturating_add(ttl_ms.max(1)));
@@ -215,46 +223,48 @@ impl Messages {
         self.deliveries += u64::from(kept.deliveries);
     }
 
-    /// Gives a message another holder.
+    /// Adds a reference to the message with this number.
     pub(super) fn add_holder(&mut self, number: u64) {
         self.get_mut(number).holders += 1;
         self.holders += 1;
         self.base.totals.diverted += 1;
     }
 
-    /// Puts a message on the payer's accounts when a backlog begins to hold it.
-    /// [`Messages::refund`] must be called before the backlog releases it.
+    /// Counts a message towards a user's limits when one of the user's backlogs gets it.
+    /// [`Messages::refund`] must be called before the backlog releases the message.
     pub(super) fn charge(&mut self, payer: Payer, number: u64) {
         self.charges
             .add(payer, number, self.get(number).log_ref.len);
     }
 
-    /// Takes a message off the payer's accounts, which undoes one [`Messages::charge`].
+    /// Stops counting a backlog's message towards its user's limits, which undoes one
+    /// [`Messages::charge`].
     pub(super) fn refund(&mut self, payer: Payer, number: u64) {
         self.charges
             .remove(payer, number, self.get(number).log_ref.len);
     }
 
-    /// Counts one holder of a message as an unfinished delivery.
+    /// Counts one reference to a message as an unfinished delivery.
     pub(super) fn begin_delivery(&mut self, number: u64) {
         self.get_mut(number).deliveries += 1;
         self.deliveries += 1;
         self.base.totals.delivered += 1;
     }
 
-    /// Stops counting one holder of a message as an unfinished delivery.
+    /// Stops counting one reference to a message as an unfinished delivery.
     pub(super) fn end_delivery(&mut self, number: u64) {
         self.get_mut(number).deliveries -= 1;
         self.deliveries -= 1;
     }
 
-    /// Removes one holder of a message, and counts it as having left the queue by `exit`.
+    /// Releases one reference to a message. The statistics count that as a message that has left
+    /// the queue for the reason `exit`.
     pub(super) fn release_holder(&mut self, number: u64, exit: Exit) {
         self.base.exits().remove(Leaving::Untracked(1), exit);
         self.remove_holder(number);
     }
 
-    /// Turns one holder of a message into a dead letter, and returns the dead letter's number.
+    /// Turns one reference to a message into a dead letter, and returns the dead letter's number.
     pub(super) fn dead_letter_holder(&mut self, number: u64, reason: Reason, route: Route) -> u64 {
         let log_ref = self.get(number).log_ref;
         self.base.live_entries.add_to(log_ref.index);
@@ -262,7 +272,7 @@ impl Messages {
         self.base.add_dead_letter(log_ref, reason, route)
     }
 
-    /// Removes one holder of a message, and forgets the message if that was the last one.
+    /// Removes one reference to a message, and forgets the message if that was the last one.
     fn remove_holder(&mut self, number: u64) {
         self.holders -= 1;
         let kept = self.get_mut(number);
@@ -286,8 +296,8 @@ impl Messages {
         }
     }
 
-    /// Forgets all messages, and returns how many holders they had. They are still counted in their
-    /// entries.
+    /// Forgets all messages, and returns how many references they had. The counts of live messages
+    /// in their log entries are left as they are.
     pub(super) fn clear(&mut self) -> u64 {
         self.kept = BTreeMap::new();
         self.bytes = 0;

@@ -1,8 +1,9 @@
-//! Finds the queues whose connections have ended between declaring and holding them.
+//! Finds orphaned queues: a connection has declared one for a shared subscription, and has ended
+//! before the store recorded a *hold*, which says that an MQTT session uses the queue.
 //!
-//! A connection announces a queue's name before it declares the queue, and holds the queue before
-//! it binds it. So an announced queue with neither a holder nor a binding has got no message. To
-//! delete it too early only makes its connection declare another one.
+//! A connection *announces* a queue's name to the store before it declares the queue, and gets its
+//! hold before it binds the queue. So an announced queue with neither a hold nor a binding has got
+//! no message. Deleting such a queue too early only makes its connection declare another one.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +12,13 @@ use serde::{Deserialize, Serialize};
 use super::Store;
 use crate::wire::Checked;
 
-/// The most announcements that may be unchecked; further ones have to be repeated. From half as
-/// many on, the leader makes room by checking the oldest ones early.
+/// The most announced queues that may wait for the leader's check; a connection has to repeat a
+/// further announcement later. From half as many on, the leader makes room by checking the oldest
+/// ones early.
 const ANNOUNCED_MAX: usize = 16_384;
 
-/// The announcements that the leader has yet to check.
+/// The queues that connections have announced before declaring them, and that the leader has yet to
+/// check for being orphaned.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Announced {
     /// By the announcement's number: when the queue has to be checked, and its name.
@@ -33,11 +36,11 @@ pub(super) struct Announcement<'a> {
 }
 
 impl Store {
-    /// How long the leader waits for an announced queue: the default time after which a connection
-    /// gives up on a request.
+    /// How long the leader waits before it checks whether an announced queue is orphaned. This is
+    /// the default time after which a connection gives up on a request.
     pub const GRACE_MS: u64 = 30_000;
 
-    /// The announcements that the leader has yet to check, the oldest first.
+    /// The announced queues that the leader has yet to check for being orphaned, the oldest first.
     pub(super) fn announcements(&self) -> impl Iterator<Item = Announcement<'_>> {
         let last_urgent = self.announced.last.saturating_sub(ANNOUNCED_MAX as u64 / 2);
         self.announced
@@ -69,8 +72,8 @@ impl Store {
             .insert(self.announced.last, (due_ms, name.into()));
     }
 
-    /// Forgets the announcements that the leader has checked. Their queues that have neither a
-    /// binding nor a holder are pending deletion.
+    /// Forgets the announcements that the leader has checked, and marks the orphans among their
+    /// queues as pending deletion: those that have no binding, and that no MQTT session uses.
     pub(super) fn give_up_orphans(&mut self, checked: &Checked) {
         let first_unchecked = checked.last.saturating_add(1);
         self.announced.queues = self.announced.queues.split_off(&first_unchecked);

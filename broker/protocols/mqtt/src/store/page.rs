@@ -1,4 +1,5 @@
-//! What the leader of a store tells operators of its sessions and retained messages.
+//! The paged queries by which operators list the MQTT sessions and the retained messages of a
+//! store. The store's leader answers them.
 
 use std::ops::Bound;
 
@@ -15,7 +16,7 @@ const ROWS_MAX: usize = 1_000;
 /// A page ends when its names have this many bytes.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The sessions of a page share this many subscriptions.
+/// The most subscriptions that a page shows, for all its sessions together.
 const SUBSCRIPTIONS_MAX: usize = 10_000;
 
 /// Asks for sessions in the order of their client ids, or for retained messages in the order of
@@ -40,9 +41,10 @@ pub struct StorePage {
     pub sessions_len: usize,
     /// The number of retained messages in the whole store.
     pub retained_len: usize,
-    /// How many messages sessions have not got because of a limit, if no dead-letter exchange has
-    /// got them either.
+    /// How many messages were dropped for sessions because of a limit, not counting those that went
+    /// to a dead-letter exchange.
     pub dropped: u64,
+    /// The memory and the payload bytes that all users together use.
     pub usage: Usage,
     pub limits: Limits,
 }
@@ -51,14 +53,18 @@ pub struct StorePage {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SessionRow {
     pub client_id: ClientId,
+    /// The connection that is using the session, if any.
     pub owner: Option<SessionId>,
+    /// When the client's last connection ended.
     pub left_ms: u64,
     pub expiry_s: u32,
+    /// When the session expires; `None` while the client is connected, and if it never does.
     pub ends_ms: Option<u64>,
     pub has_will: bool,
+    /// The queues that the session uses: those of shared subscriptions, and imported ones.
     pub holds: Vec<Hold>,
-    /// The number of the subscriptions that the store has, and the first of them: each binding key
-    /// with its QoS.
+    /// How many subscriptions the store has for the session, and the first few of them, each as its
+    /// binding key and its QoS.
     pub subscriptions: (usize, Vec<(RoutingKey, u8)>),
     /// How many messages wait, the size of their bodies, and how many deliveries are unfinished.
     pub lengths: (u64, u64, u64),

@@ -1,8 +1,12 @@
 //! The rules for the requests of `schema/mqtt.proto`, and for the beginning and the end of an MQTT
 //! session.
 //!
-//! A request is first performed, and then answered from the resulting state. So the answer can be
-//! repeated after a change of leader, without performing the request again.
+//! A request is first applied to the state (*performed*), and then answered from the resulting
+//! state. So the answer can be repeated after a change of leader, without performing the request
+//! again.
+//!
+//! A client id's *owner* is the connection that is using it. A *hold* records that an MQTT session
+//! uses a queue. A *backlog* has a persistent session's subscriptions and messages.
 
 use warren_machines::base::Effect;
 use warren_model::name::ClientId;
@@ -24,8 +28,8 @@ pub(super) enum RequestOutcome {
 }
 
 impl RequestOutcome {
-    /// The outcome of a request that only the owner of a client id may make. `change` is the result
-    /// of [`Messages::change_owned`].
+    /// The outcome of a request that only the connection that owns a client id may make. `change`
+    /// is the result of [`Messages::change_owned`].
     fn accepted_if_owner(change: Option<()>) -> Self {
         if change.is_some() {
             Self::Accepted
@@ -36,8 +40,8 @@ impl RequestOutcome {
 }
 
 impl Store {
-    /// Whether the request would add a subscription or a hold to a persistent session, although
-    /// the account for sessions is full.
+    /// Whether the request would add a subscription or a queue to a persistent session, although
+    /// the memory limit for sessions is reached.
     fn exceeds_session_account(&self, session: SessionId, request: &Request) -> bool {
         let Some((_, client)) = self.owned_by(session) else {
             return false;
@@ -57,7 +61,8 @@ impl Store {
         grows && self.is_full(client.user, Account::Sessions)
     }
 
-    /// Checks a Connect against the limits, and against the user who has the client id.
+    /// Checks that a Connect stays within the store's limits, and takes no other user's session
+    /// without permission.
     fn check_connect(
         &self,
         session: SessionId,
@@ -90,7 +95,8 @@ impl Store {
         Ok(())
     }
 
-    /// The answer to a Connect that has made its sender the owner of this client.
+    /// The answer to a Connect that was accepted: the state of the MQTT session, which the
+    /// connection resumes.
     fn connected_answer(&self, id: &ClientId, client: &Client) -> Answer {
         let received = client
             .backlog
@@ -124,8 +130,8 @@ impl Store {
 }
 
 impl Messages {
-    /// Performs the request with the sequence number `seq` of a connection. `message` is the will,
-    /// the publish or the copy that comes with the request.
+    /// Applies a connection's request with the sequence number `seq` to the store. `message` is the
+    /// will, the publish or the rewritten message that comes with the request.
     pub(super) fn perform(
         &mut self,
         store: &mut Store,
@@ -171,7 +177,8 @@ impl Messages {
                 return RequestOutcome::accepted_if_owner(change);
             }
             Request::Subscribe(wanted) => self.subscribe(store, session, seq, wanted),
-            // A salvage numbers the deliveries anew.
+            // While the log is salvaged after a lost entry, deliveries get other numbers, so the
+            // numbers in a settlement mean nothing.
             Request::Settle(_) if self.base.salvage_since.is_some() => {}
             Request::Settle(settle) => {
                 self.change_owned(store, session, |messages, _, client| {
@@ -180,7 +187,7 @@ impl Messages {
                     }
                 });
             }
-            // A lookup changes nothing. Its answer does the work.
+            // A lookup of retained messages changes nothing. `Messages::answer` sends the messages.
             Request::Lookup(_) => {}
             Request::Announce(name) => {
                 if !store.has_room_for_announcement() {
@@ -230,8 +237,8 @@ impl Messages {
         RequestOutcome::accepted_if_owner(change)
     }
 
-    /// Changes the subscriptions of the client that a connection owns, and defers the answer until
-    /// all nodes route by the changed filters.
+    /// Changes the subscriptions of a connection's MQTT session, and defers the answer until all
+    /// nodes route by the changed filters.
     fn subscribe(
         &mut self,
         store: &mut Store,
@@ -270,7 +277,7 @@ impl Messages {
         store.put_client(id, client);
     }
 
-    /// Ends an MQTT session at an operator's request, and ousts its owner.
+    /// Ends an MQTT session at an operator's request, and tells its connection, if any, to close.
     fn end_by_operator(
         &mut self,
         store: &mut Store,
@@ -288,8 +295,8 @@ impl Messages {
         RequestOutcome::Accepted
     }
 
-    /// Applies `change` to the client that a connection owns, and then serves that client's
-    /// backlog. Returns `None` if the connection owns no client.
+    /// Applies `change` to the MQTT session whose client id a connection owns, and then sends or
+    /// drops that session's messages as needed. Returns `None` if the connection owns no client id.
     pub(super) fn change_owned<T>(
         &mut self,
         store: &mut Store,
@@ -351,11 +358,12 @@ impl Messages {
         out.push(answer(session, seq, reply));
     }
 
-    /// Makes a connection the owner of a client id.
+    /// Handles a Connect: makes the connection the owner of its client id, and resumes or creates
+    /// the MQTT session.
     ///
-    /// The previous owner gets time to end in order: its last acknowledgements count, a DISCONNECT
-    /// that it has read cancels its will, and subscribers get its will before the new owner's
-    /// messages.
+    /// A previous connection with that client id gets time to end in order: its last
+    /// acknowledgements count, a DISCONNECT that it has read cancels its will, and subscribers get
+    /// its will before the new connection's messages.
     fn connect(
         &mut self,
         store: &mut Store,
@@ -381,7 +389,8 @@ impl Messages {
             }
             self.end_ownership(store, previous_owner);
         }
-        // The entry's time may have passed a deadline that the limit for one entry has left over.
+        // The session's expiry or its will may be overdue, because each log entry handles only a
+        // limited number of deadlines.
         self.act_on_deadline(store, &id);
 
         let mut existing = store.take_client(&id);
@@ -410,8 +419,9 @@ impl Messages {
             let lease = connect.will_lease.clone().unwrap_or_default();
             self.keep_will(will, connect.will_delay_s, lease)
         });
-        // An owner whose number is above 0 is told when the messages of earlier owners have
-        // arrived.
+        // If publishes that earlier connections have forwarded are still on their way, the new
+        // connection has to be told when they have arrived. It is only told if this number is
+        // above 0.
         client.last_forward = if store.forwards.contains_key(&id) {
             1
         } else {
@@ -422,7 +432,7 @@ impl Messages {
     }
 
     /// Prepares the existing MQTT session, or a new one, for a Connect that is accepted. The result
-    /// has no will, and the caller sets its owner.
+    /// has no will, and the caller sets its connection.
     fn resume_or_create(
         &mut self,
         store: &mut Store,
@@ -455,7 +465,7 @@ impl Messages {
         client
     }
 
-    /// Takes its client id away from a connection, which starts the will's delay and the session's
+    /// Detaches a connection from its MQTT session, which starts the will's delay and the session's
     /// expiry.
     pub(super) fn end_ownership(&mut self, store: &mut Store, session: SessionId) {
         let Some(id) = store.owners.get(&session).cloned() else {
@@ -492,7 +502,7 @@ impl Messages {
     }
 
     /// Ends an MQTT session that was [taken](Store::take_client) from the store: sends its will,
-    /// and removes its holds, subscriptions and messages.
+    /// and removes its subscriptions, its messages and its holds on queues.
     fn end_client(&mut self, store: &mut Store, id: &ClientId, mut client: Client) {
         self.send_will(store, id, &mut client);
         store.release_holds(&mut client.holds, None);

@@ -1,5 +1,9 @@
 //! The retained messages: the latest one of each topic, its expiry, and the lookups by which new
 //! subscriptions get them.
+//!
+//! A *lookup* is the search for the retained messages that match a new subscription. A *holder* is
+//! a counted reference to a stored message. An *account* counts memory or payload bytes against a
+//! limit.
 
 use std::ops::Bound;
 
@@ -16,22 +20,24 @@ use super::messages::{KeptMessage, Messages, Summary};
 use crate::names::is_hidden;
 use crate::wire::{self as mqtt, PagePart};
 
-/// A page of a lookup ends when its messages have this many bytes.
+/// A page of the retained messages for new subscriptions ends when its messages have this many
+/// bytes.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// A page of a lookup ends when it has visited this many routing keys.
+/// A search for retained messages ends its page when it has visited this many routing keys.
 pub(super) const PAGE_KEYS: usize = 1_024;
 
-/// The retained message of a topic. It counts as a holder of that message.
+/// The retained message of a topic. It is one of the counted references that keep that message in
+/// the store.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Retained {
     pub(super) message: u64,
     pub(super) qos: Qos,
-    /// Whose accounts it is on.
+    /// The digest of the user towards whose limits the message counts.
     pub(super) user: u64,
 }
 
-/// What a retained message adds to its user's accounts.
+/// The memory and the payload bytes that a retained message counts towards its user's limits.
 fn usage(key: &str, kept: &KeptMessage) -> Usage {
     let memory = MESSAGE_BYTES + accounts::name_bytes(key.len());
     Usage::from_amounts([
@@ -41,8 +47,9 @@ fn usage(key: &str, kept: &KeptMessage) -> Usage {
 }
 
 impl Store {
-    /// The routing keys from `from` on that a filter may match, ascending. Each has its message if
-    /// the filter does match, and if that has a number below `before`.
+    /// Iterates over the routing keys of the retained messages that `filter` might match, ascending
+    /// from `from` on. A key comes with its message only if the filter does match, and the
+    /// message's number is below `before`.
     pub(super) fn retained_for<'a>(
         &'a self,
         filter: &'a str,
@@ -69,7 +76,8 @@ impl Store {
         })
     }
 
-    /// Adds a retained message to the index, the accounts and the expiries.
+    /// Adds a retained message to the index, to its user's usage counts and to the list of expiry
+    /// times.
     pub(super) fn add_retained(&mut self, key: RoutingKey, retained: Retained, kept: &KeptMessage) {
         self.accounts.add(retained.user, usage(&key, kept));
         if kept.expires_ms < u64::MAX {
@@ -113,8 +121,8 @@ impl Messages {
             || (has_slot && store.has_room_for(user, log_ref.len, replaced.unwrap_or(0)))
     }
 
-    /// Makes the message with this number the retained one of its topic, which adds a holder. An
-    /// empty message only deletes its predecessor.
+    /// Makes the message with this number the retained one of its topic, and adds a reference to
+    /// it. An empty message only deletes the topic's previous retained message.
     pub(super) fn retain(&mut self, store: &mut Store, user: u64, number: u64, message: &Summary) {
         self.delete_retained(store, &message.key, Exit::Acknowledged);
         if message.size > 0 {
@@ -141,7 +149,8 @@ impl Messages {
         self.release_holder(message, exit);
     }
 
-    /// Removes the retained messages that have expired, as far as the entry has steps left.
+    /// Removes the retained messages that have expired, until the work budget of the current log
+    /// entry is used up.
     pub(super) fn expire_retained(&mut self, store: &mut Store) {
         while self.has_steps()
             && let Some((expires_ms, key)) = store.expiries.first()

@@ -1,4 +1,4 @@
-//! Moves a store's messages to new log entries.
+//! Moves an MQTT store's messages to new log entries.
 //!
 //! An entry stays on the disk as a whole while one of its messages is live, and these may live for
 //! ever. So once the entries could be mostly dead, a *sweep* begins: the leader writes each message
@@ -14,18 +14,20 @@ use super::messages::{KeptMessage, LoggedMessage, Messages};
 use super::{Store, StoreMachine};
 use crate::wire::Rewrite;
 
-/// A sweep begins when the entries are this many times as large as the messages, so it adds a third
-/// to the writes at most.
+/// The store's messages are copied to new log entries when the present entries are this many times
+/// as large as the messages. So copying adds at most a third to the writes.
 const AMPLIFICATION: u64 = 4;
 
-/// When a sweep is considered, the messages count as larger by at least this many bytes, so that a
-/// small store is not swept all the time.
+/// In the decision whether to copy the messages to new log entries, they count as larger by at
+/// least this many bytes (the slack), so that a small store is not copied all the time.
 const SLACK_BYTES_MIN: u64 = 1 << 10;
 
-/// The slack is the limit for retained messages and wills divided by this, if that is more.
+/// The slack of `SLACK_BYTES_MIN` grows to the size limit for retained messages and wills divided
+/// by this, if that is more.
 const SLACK_DIVISOR: u64 = 1 << 10;
 
-/// The progress of the current sweep, and what decides when the next one begins.
+/// The progress of a sweep, which copies all of the store's messages to new log entries, and what
+/// decides when the next sweep begins.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Sweep {
     /// The size of the entries that have got messages since the last sweep began.
@@ -56,8 +58,8 @@ impl StoreMachine {
         Some((kept.log_ref, rewrite))
     }
 
-    /// Counts the entry that was just applied, which has `len` bytes, and begins a sweep if one is
-    /// due.
+    /// Counts the log entry that was just applied, which has `len` bytes. Begins to copy the
+    /// messages to new entries if the entries have become much larger than the messages.
     pub(super) fn count_entry(&mut self, index: u64, len: usize) {
         if self.messages.base.live_entries.is_live(index) {
             self.store.sweep.entry_bytes += len as u64;
@@ -84,7 +86,8 @@ fn log_position(kept: &KeptMessage) -> (u64, u32) {
 }
 
 impl Messages {
-    /// Makes the copy take the place of its original, unless that has gone meanwhile.
+    /// Points a message to the copy that the leader has written to a new log entry, unless the
+    /// message has gone meanwhile.
     pub(super) fn rewrite(&mut self, store: &mut Store, original: &Rewrite, copy: LoggedMessage) {
         let LoggedMessage { log_ref, summary } = copy;
         store.sweep.left.start = store.sweep.left.start.max(original.seq.saturating_add(1));
@@ -93,7 +96,9 @@ impl Messages {
         if self.find(original.seq).map(log_position) == Some(original_position) {
             self.relocate(original.seq, log_ref);
         } else if self.base.salvage_since.is_some() && original.is_retained {
-            // A salvage numbers the messages anew, and may never see the original.
+            // While the log is salvaged after a lost entry, messages get other numbers, and the
+            // original may have been in that entry. So the copy is retained, unless its topic has a
+            // newer message.
             let current = store
                 .retained
                 .get(&summary.key)

@@ -1,8 +1,10 @@
-//! The subscribers of each filter, and what the metadata have yet to learn of them.
+//! The subscribers of each filter of an MQTT store, and the changes of filters that the metadata
+//! have yet to get. A *filter* is a subscription's topic filter, written as a binding key.
 //!
 //! The exchange routes a message to the store if it matches one of the store's filters in the
 //! metadata. Each filter that gets its first subscriber or loses its last one is a numbered change.
-//! The leader submits those in batches, and then records how far it has come. The metadata ignore a
+//! The store's leader submits the changes to the metadata in batches, and then records how far it
+//! has come. A change is *routed*, or in force, once all nodes route by it. The metadata ignore a
 //! batch that comes after a later one, so a former leader can undo nothing.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,11 +19,12 @@ use warren_proto::record::SessionId;
 use crate::codec::Options;
 use crate::wire::{Reroute, Status, answer};
 
-/// The most needless filters that one [`Reroute`] removes. Others only bring the store messages
-/// that nobody gets.
+/// The most filters without a subscriber that one [`Reroute`] removes from the metadata. Those that
+/// remain only bring the store messages that nobody gets.
 const NEEDLESS_MAX: usize = 4_096;
 
-/// While more changes than this wait for the metadata, large requests have to be repeated later.
+/// While more changes of filters than this wait for the metadata, a request that adds many filters
+/// has to be repeated later.
 const CHANGES_MAX: usize = 10_000;
 
 /// A request that adds at most this many filters is accepted however many changes wait.
@@ -37,8 +40,8 @@ pub struct Routes {
     changes: VecDeque<RoutingKey>,
     /// What `routed` was after the last [`Reroute`].
     rerouted: u64,
-    /// For each session that waits for an answer: the number of the change that it waits for, and
-    /// that of its request.
+    /// For each connection whose Subscribe request waits for its answer: the number of the change
+    /// that has to be in force first, and the request's sequence number.
     waiting: BTreeMap<SessionId, (u64, u64)>,
     /// The number of the last change of each filter in `changes`.
     #[serde(skip)]
@@ -69,7 +72,8 @@ impl Routes {
         self.routed + self.changes.len() as u64
     }
 
-    /// What the leader of the store with this group id has to submit next.
+    /// The next batch of changed filters that the leader has to submit to the metadata, if any.
+    /// `group` is the store's group id.
     pub fn next_change(&self, group: GroupId) -> Option<ChangeFilters> {
         let keys = self.changes.iter().take(ChangeFilters::KEYS_MAX).cloned();
         let number = self.routed + keys.len() as u64;
@@ -83,8 +87,9 @@ impl Routes {
         })
     }
 
-    /// What the leader has to propose if the metadata, which must be up to date, have lost changes
-    /// or have unknown ones.
+    /// Compares the store's change numbers with the metadata's `filters`, which must be up to date.
+    /// Returns the request that resynchronizes the two if the metadata have lost changes, or have
+    /// some that the store does not know.
     pub fn repair(&self, filters: Option<&Filters>) -> Option<Reroute> {
         let number = filters.map_or(0, |filters| filters.number);
         let has_unknown_changes = number > self.last_change();
@@ -131,7 +136,8 @@ impl Routes {
             return;
         }
         self.exchange = exchange.into();
-        // Each change names the exchange, so one of any filter tells the metadata.
+        // Each change of a filter names the exchange, so a change of any filter tells the metadata
+        // the new one.
         if let Some(key) = self.subscribers.keys().next() {
             self.add_change(key.clone());
         }
@@ -190,7 +196,8 @@ impl Routes {
         }
     }
 
-    /// Makes a change of every filter, with numbers that the metadata have not seen.
+    /// Resynchronizes the metadata's filters with the store's: queues a change for every filter,
+    /// with numbers that the metadata have not seen.
     pub(super) fn reroute(&mut self, Reroute { number, keys }: &Reroute) {
         self.routed = self.last_change().max(*number);
         self.rerouted = self.routed;

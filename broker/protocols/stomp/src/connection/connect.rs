@@ -1,4 +1,4 @@
-//! CONNECT: the version, the login, the virtual host and heart-beats.
+//! Handles CONNECT: negotiates the version and heart-beats, logs in, and opens the virtual host.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -15,9 +15,10 @@ use crate::fault::Fault;
 /// The supported versions as headers name them, the oldest first.
 pub(super) const VERSIONS: [&str; 3] = ["1.0", "1.1", "1.2"];
 
-/// How long after CONNECTED a client keeps its slot in admission control while it has sent no
-/// frame. If its first frames come within this time, it keeps the slot until they are performed.
-/// Otherwise all browsers that reconnect could wait for their queues and bindings at once.
+/// How long after CONNECTED a client that has sent no further frame still counts towards the
+/// listener's limit on connecting clients. If its first frames come within this time, it counts
+/// until they are executed. Without this, all browsers that reconnect after an outage could declare
+/// their queues and bindings at once.
 const FIRST_FRAMES_MS: u64 = 500;
 
 /// A version of STOMP. The variants are in the order of [`VERSIONS`].
@@ -75,14 +76,16 @@ impl Heartbeats {
     }
 }
 
-/// The header `session` of CONNECTED: a hash of the connection's addresses and its start time.
+/// Computes the value of the header `session` in CONNECTED: a hash of the connection's addresses
+/// and its start time.
 pub(crate) fn session_name(endpoints: Endpoints) -> String {
     let digest = Md5::digest(format!("{endpoints} {}", endpoints.connected_at_ms));
     format!("session-{}", URL_SAFE_NO_PAD.encode(digest))
 }
 
-/// Whether the input begins with a frame that may connect implicitly, without a CONNECT. An HTTP
-/// request may not, so no web page can make a browser send frames to this port.
+/// Whether the input begins with a command that may connect implicitly, without a CONNECT. An HTTP
+/// request does not begin with such a command, so no web page can make a browser send frames to
+/// this port.
 pub(super) fn is_implicit(input: &[u8]) -> bool {
     const COMMANDS: [&str; 4] = ["SEND", "SUBSCRIBE", "BEGIN", "DISCONNECT"];
 

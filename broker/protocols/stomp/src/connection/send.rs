@@ -1,4 +1,5 @@
-//! SEND. Every message is published with a confirm, and its RECEIPT follows that.
+//! Handles SEND. Every message is published in confirm mode. If the SEND asks for a RECEIPT, that
+//! is sent when the confirm arrives.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,8 +20,8 @@ use crate::fault::Fault;
 use crate::message;
 use crate::queue::QueueSpec;
 
-/// The most changes of the metadata that one SEND waits for, if its queue is ending or is deleted
-/// again and again.
+/// The maximum number of requests to the session (declarations, and waits for the metadata) for one
+/// SEND. It ends the retries if the queue is being deleted, or is deleted again and again.
 const REQUESTS_MAX: u8 = 50;
 /// The estimated memory of an [`Unconfirmed`], beside its receipt.
 const UNCONFIRMED_BYTES: usize = 64;
@@ -28,7 +29,7 @@ const UNCONFIRMED_BYTES: usize = 64;
 /// A validated SEND that is not published yet.
 pub(super) struct SendRequest {
     destination: Destination,
-    /// How to declare the queue. Only a `/queue/` destination has this.
+    /// The settings with which to declare the queue. `None` unless the destination is a `/queue/`.
     spec: Option<QueueSpec>,
     /// How many requests to the session this SEND has waited for.
     request_count: u8,
@@ -41,7 +42,7 @@ pub(super) struct SendRequest {
     reply_subscription: Option<Box<Subscribe>>,
 }
 
-/// The messages that the connection has published.
+/// Tracks the messages that the connection has published, until they are confirmed.
 #[derive(Default)]
 pub(super) struct Sends {
     /// The sequence number of the last published message.
@@ -62,7 +63,8 @@ pub(super) struct Sends {
 /// A published message that waits for its confirm.
 struct Unconfirmed {
     receipt: Option<String>,
-    /// Whether the client is to learn of a refusal: it has asked for a receipt, or commits a
+    /// Whether the client must get an ERROR even if a queue refuses the message only because it is
+    /// full or deleted. That is so if the SEND has asked for a receipt, or is part of a
     /// transaction.
     is_awaited: bool,
     /// Whether the destination is a queue, as opposed to a topic or an exchange.
@@ -174,6 +176,8 @@ impl Connection {
             return self.await_queue(send);
         }
 
+        // Publish the message. Direct reply-to is refused, because a STOMP connection has no
+        // consumer for it.
         let properties = send.properties.to_bytes();
         let summary = peek_properties(&properties).expect("encoded properties are well-formed");
         if wants_reply(&summary) {
@@ -194,8 +198,8 @@ impl Connection {
         self.sends.last_number += 1;
 
         if !is_routed && send.spec.is_some() {
-            // The queue has ended with its last consumer. It can be declared anew once the metadata
-            // have recorded its end.
+            // The queue was auto-deleted when its last consumer left. It can be declared anew once
+            // the metadata show the deletion.
             send.has_declared = false;
             return self.await_queue(send);
         }
@@ -229,9 +233,9 @@ impl Connection {
         self.subscribe(subscribe)
     }
 
-    /// Whether the queue of a `/queue/` destination must be declared: it is missing, or its
-    /// settings must be compared with the frame's headers. Remembers a declaration that this SEND
-    /// has made.
+    /// Whether the queue of a `/queue/` destination must be declared: either it is missing, or its
+    /// settings must be compared with the frame's headers. If this SEND has just declared the
+    /// queue, that is recorded in `last_declaration`, so that later SENDs can skip the comparison.
     fn must_declare(&mut self, send: &SendRequest) -> bool {
         let Some(spec) = &send.spec else {
             return false;
@@ -253,8 +257,9 @@ impl Connection {
         }
     }
 
-    /// Asks the session to declare the SEND's queue if `has_declared` is set, and otherwise to wait
-    /// for the changes of the metadata that are on their way.
+    /// Makes one request to the session, for whose answer the SEND then waits. If `has_declared` is
+    /// set, the request declares the SEND's queue. Otherwise it waits until this node has all
+    /// completed changes of the metadata. Fails after `REQUESTS_MAX` requests.
     fn await_queue(&mut self, send: &mut SendRequest) -> Result<Progress, Fault> {
         let name = &send.destination.key;
         if send.request_count == REQUESTS_MAX {
@@ -297,7 +302,9 @@ impl Connection {
         self.end_wait(Wait::Confirms);
     }
 
-    /// Handles the outcome of one message. `cause` says why it was refused; `None` if it was not.
+    /// Handles the confirm of one message: sends its RECEIPT, counts it as dropped, or returns the
+    /// fault that closes the connection. `cause` says why the message was refused; `None` if it was
+    /// accepted.
     fn on_confirm(&mut self, message: &Unconfirmed, cause: Option<NackCause>) -> Result<(), Fault> {
         let text = match cause {
             Some(NackCause::Unavailable(group)) => {
@@ -318,8 +325,8 @@ impl Connection {
             return Err(message_refused(text));
         }
 
-        // Somebody has asked for that limit or that deletion, which must not disconnect all who
-        // share the connection.
+        // The queue's length limit or its deletion was intended, so the refusal is only counted. An
+        // ERROR would disconnect all users who share this connection.
         self.sends.dropped_count += 1;
         Ok(())
     }

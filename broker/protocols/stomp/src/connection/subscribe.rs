@@ -1,7 +1,8 @@
 //! SUBSCRIBE and UNSUBSCRIBE, MESSAGE, ACK and NACK.
 //!
-//! A subscription is a consumer. Its tag is `T_` and its id, or `Q_` and its destination if it has
-//! no id. A message's id is `TAG@@SESSION@@DELIVERY_TAG`.
+//! A subscription is a consumer of the session. Its consumer tag is `T_` followed by its id, or
+//! `Q_` followed by its destination if it has no id. A message's id is
+//! `TAG@@SESSION@@DELIVERY_TAG`. To *settle* a delivery is to ACK or NACK it.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +31,8 @@ const ID_TAG_PREFIX: &str = "T_";
 const DESTINATION_TAG_PREFIX: &str = "Q_";
 /// Separates the parts of a message's id.
 const SEPARATOR: &str = "@@";
-/// The estimated memory of a subscription with the longest names, without its consumer's.
+/// The estimated memory of a subscription with the longest possible names. It excludes what the
+/// session keeps for the consumer.
 const SUBSCRIPTION_BYTES: usize = 1 << 10;
 
 /// The subscriptions of one connection.
@@ -38,8 +40,9 @@ const SUBSCRIPTION_BYTES: usize = 1 << 10;
 pub(super) struct Subscriptions {
     /// The current subscriptions, by their consumer tags.
     by_tag: BTreeMap<String, Subscription>,
-    /// The [`Subscription::unsettled`] ranges of subscriptions that have ended, which the client
-    /// can still settle. Maps the consumer tag and the last delivery tag to the first delivery tag.
+    /// The [`Subscription::unsettled`] ranges of subscriptions that have ended. The client can
+    /// still ACK or NACK those deliveries. The key is the consumer tag with the range's last
+    /// delivery tag, and the value is the range's first delivery tag.
     ended: BTreeMap<(String, u64), u64>,
     /// The last `prefetch-count`, which later subscriptions inherit.
     prefetch: Option<u16>,
@@ -50,7 +53,8 @@ struct Subscription {
     consumer: u32,
     ack: AckMode,
     queue: QueueName,
-    /// Set if the queue was declared for this subscription, which is to a topic or an exchange.
+    /// The binding of `queue`, if the subscription is to a topic or an exchange. `None` for a
+    /// subscription directly to a queue.
     binding: Option<Binding>,
     /// With [`AckMode::Cumulative`], the delivery tags between which the unsettled messages lie.
     unsettled: Option<TagRange>,
@@ -58,7 +62,7 @@ struct Subscription {
     is_ending: bool,
 }
 
-/// The binding of a subscription's queue.
+/// The exchange and the binding key with which a subscription's queue is bound.
 #[derive(Clone)]
 struct Binding {
     exchange: ShortStr,
@@ -83,8 +87,8 @@ enum AckMode {
     Individual,
 }
 
-/// A validated SUBSCRIBE. It is performed in up to three steps, which take `spec`, `consume` and
-/// `binding` in this order.
+/// A validated SUBSCRIBE. It is executed in up to three steps: declare the queue (`spec`), start
+/// the consumer (`consume`), and bind the queue (`binding`). Each step sets its field to `None`.
 pub(super) struct Subscribe {
     tag: String,
     ack: AckMode,
@@ -150,7 +154,7 @@ impl Subscriptions {
     /// Removes the deliveries up to `delivery_tag` from the unsettled range of an ended
     /// subscription, and returns them. `None` if no range of this consumer `tag` has that delivery.
     fn take_settled_of_ended(&mut self, tag: &str, delivery_tag: u64) -> Option<Tags> {
-        // The usual case needs no allocation for the key.
+        // Usually no subscription has ended, and then the lookup key need not be allocated.
         if self.ended.is_empty() {
             return None;
         }
@@ -197,8 +201,8 @@ impl AckMode {
 }
 
 impl Subscribe {
-    /// The implicit subscription to a new queue for replies. Its `id` is the `/temp-queue/`
-    /// destination that a SEND has named in reply-to.
+    /// Creates the implicit subscription to a new temporary queue for replies. `id` is the
+    /// `/temp-queue/` destination that a SEND has named in reply-to.
     pub(super) fn to_replies(id: &str) -> Box<Self> {
         let consume = Consume {
             no_ack: true,
@@ -240,8 +244,9 @@ fn consumer_tag(frame: &Frame) -> Result<String, Fault> {
     Ok([ID_TAG_PREFIX, id].concat())
 }
 
-/// Splits a message's id into its consumer tag and its delivery tag. `None` if it is malformed or
-/// from another session: after a reconnect, its delivery tag would stand for another message.
+/// Splits a message's id into its consumer tag and its delivery tag. Returns `None` if the id is
+/// malformed or from another session: after a reconnect, an old delivery tag would stand for
+/// another message.
 fn split_message_id<'a>(id: &'a str, session_name: &str) -> Option<(&'a str, u64)> {
     let (tag_and_session, delivery_tag) = id.rsplit_once(SEPARATOR)?;
     let tag = tag_and_session
@@ -304,8 +309,9 @@ impl Connection {
         }))
     }
 
-    /// Names the queue of a subscription to a topic or an exchange: as `x-queue-name` says, or
-    /// after the binding `key` and the `id` if it is durable, or else at random.
+    /// Chooses the queue name for a subscription to a topic or an exchange. The header
+    /// `x-queue-name` takes precedence. Otherwise a durable subscription's name is derived from the
+    /// binding `key` and the header `id`, and any other's is random.
     fn bound_queue_name(
         &mut self,
         frame: &Frame,
@@ -334,11 +340,12 @@ impl Connection {
         }
     }
 
-    /// Performs the next step of a SUBSCRIBE: declares the queue, consumes it, or binds it. In this
-    /// order an auto-delete queue does not stay behind if the exchange is missing.
+    /// Executes the next step of a SUBSCRIBE: declares the queue, starts the consumer, or binds the
+    /// queue. The consumer starts before the binding, so that an auto-delete queue is not left
+    /// behind if the exchange is missing.
     pub(super) fn subscribe(&mut self, subscribe: &mut Subscribe) -> Result<Progress, Fault> {
-        // A durable subscription's queue may be bound already, and must deliver nothing without
-        // the permission to bind it.
+        // Check the permission to bind before the consumer starts. A durable subscription's queue
+        // may be bound already, and must deliver nothing to a user who lacks that permission.
         if subscribe.consume.is_some()
             && let Some(Binding { exchange, key }) = &subscribe.binding
         {
@@ -415,9 +422,10 @@ impl Connection {
         Ok(Box::new(Unsubscribe { tag, deletes_queue }))
     }
 
-    /// Performs the next step of an UNSUBSCRIBE: first cancels the consumer, then removes the
-    /// subscription and perhaps deletes its queue. Deliveries that are on their way still reach the
-    /// client, and it can settle all that it has.
+    /// Executes the next step of an UNSUBSCRIBE. The first step cancels the consumer. The second
+    /// removes the subscription, and deletes its queue if the frame has asked for that. Deliveries
+    /// that are in flight still reach the client, which can still ACK or NACK all that it has
+    /// received.
     pub(super) fn unsubscribe(&mut self, unsubscribe: &Unsubscribe) -> Progress {
         let tag = &unsubscribe.tag;
         let Some(subscription) = self.subscriptions.by_tag.get_mut(tag) else {

@@ -1,8 +1,9 @@
-//! BEGIN, COMMIT and ABORT. A transaction's frames wait in memory.
+//! BEGIN, COMMIT and ABORT. A transaction's frames are kept in memory as *tasks*, which are
+//! validated frames that are not executed yet.
 //!
-//! A commit is not atomic. It publishes first, and settles only once all its messages are
-//! confirmed. So a worker that forwards a message in a transaction may repeat it, but cannot lose
-//! it.
+//! A commit is not atomic. It first publishes the transaction's messages, and applies its ACKs and
+//! NACKs only once all of them are confirmed. So a worker that forwards a message in a transaction
+//! may duplicate the message, but cannot lose it.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +21,7 @@ pub(super) struct Transactions {
     bytes: usize,
 }
 
+/// The SENDs, and the ACKs and NACKs, of one open transaction, which wait for its COMMIT.
 #[derive(Default)]
 struct Transaction {
     sends: Vec<Task>,
@@ -151,8 +153,9 @@ impl Connection {
         Ok(Action::Done)
     }
 
-    /// Aborts the transaction of a refused frame, if it has one. The COMMIT may be on its way
-    /// already, and must not perform the transaction's other frames.
+    /// Aborts the transaction that a refused frame names, if any. The client may have sent its
+    /// COMMIT already, which must not commit the transaction's other frames without the refused
+    /// one.
     pub(super) fn abort_transaction_of(&mut self, frame: &Frame) {
         let _none_was_open = self.abort(frame);
     }

@@ -1,5 +1,5 @@
-//! What a connection tells operators of its publishers and subscriptions. The fields have
-//! RabbitMQ's names.
+//! The data about a connection's publishers and subscriptions that operators see in listings. The
+//! fields have RabbitMQ's names.
 
 use std::collections::BTreeMap;
 
@@ -30,14 +30,15 @@ pub(crate) struct ListedPublisher {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ListedSubscription {
     pub(crate) subscription_id: u8,
-    /// The session's number for its first consumer.
+    /// The session's id for the consumer that Subscribe has started. In a consumer group, this id
+    /// identifies the member.
     pub(crate) consumer: u32,
     pub(crate) stream: String,
-    /// How many more chunks the client takes.
+    /// How many more chunks the broker may deliver to the subscription.
     pub(crate) credits: u32,
     /// How many messages the subscription was sent.
     pub(crate) consumed: u64,
-    /// The offset of the last message that it was sent.
+    /// The offset of the last message that was sent to the subscription.
     pub(crate) offset: u64,
     /// Whether the subscription gets chunks. Only a member of a consumer group can be inactive.
     pub(crate) active: bool,

@@ -1,5 +1,5 @@
-//! From the first frame to Open, and what concerns the connection as a whole later: a new token,
-//! versions, Close.
+//! The handshake, from the first frame to Open. Also the later requests that concern the whole
+//! connection: the renewal of a token, the exchange of command versions, and Close.
 //!
 //! ```text
 //!   PeerProperties ── SaslHandshake ── SaslAuthenticate ── Tune ── Open
@@ -14,8 +14,8 @@ use super::{Connection, Wait};
 use crate::arguments::properties_table;
 use crate::codec::{Code, Frame, Request, RequestId, key};
 
-/// The keys of the commands that a client may send. They are listed to it in RabbitMQ's order,
-/// because some clients assume that the second one is Publish.
+/// The keys of the commands that a client may send. The response to CommandVersions lists them in
+/// RabbitMQ's order, because some clients assume that the second one is Publish.
 const COMMANDS: [std::ops::RangeInclusive<u16>; 5] = [
     key::DECLARE_PUBLISHER..=key::PUBLISH,
     key::QUERY_SEQUENCE..=key::SUBSCRIBE,
@@ -43,8 +43,8 @@ fn stricter_limit(one: u32, other: u32) -> u32 {
 }
 
 impl Connection {
-    /// Performs a frame that concerns the connection as a whole. Closes the connection for any
-    /// other frame, and for one that does not fit the current phase.
+    /// Handles a frame that concerns the connection as a whole, such as one of the handshake. Any
+    /// other frame, and one that does not fit the current phase, closes the connection.
     pub(super) fn on_connection_frame(&mut self, frame: Frame<'_>) {
         match frame {
             Frame::Request(request_id, request) => self.on_connection_request(request_id, request),
@@ -187,7 +187,8 @@ impl Connection {
         }
     }
 
-    /// Logs the `reason`, responds with `code` after a delay, and closes the connection.
+    /// Refuses a login, a new token or an Open: logs `reason`, responds with `code` after a delay,
+    /// and closes the connection.
     fn refuse_login(&mut self, request_id: RequestId, code: Code, reason: &str) {
         self.log_refused_handshake(reason);
         self.last_response = Some((request_id, code));
@@ -199,7 +200,8 @@ impl Connection {
         tracing::warn!(%peer, ?reason, "a handshake was refused");
     }
 
-    /// Asks the session to open the virtual host, if the cluster's formats support the protocol.
+    /// Asks the session to open the virtual host. Refuses the client if the cluster's format
+    /// version is too old for the stream protocol.
     fn open_vhost(&mut self, request_id: RequestId, vhost: &str) {
         if self.session.catalog().version() < version::STREAM_PROTOCOL {
             let reason = "the stream protocol needs the cluster's newer formats: run 'warrenctl \

@@ -1,12 +1,15 @@
-//! Publishers. Their entries go to the stream in bundles, and a bundle's confirm becomes that of
-//! all its publishing ids.
+//! Publishers: DeclarePublisher, Publish, and the confirms.
 //!
-//! A bundle has the entries of one publisher that arrive together, whatever their frames.
+//! An *entry* is one message, or one batch of messages (a sub-entry), with a publishing id. A
+//! *bundle* is the entries of one publisher that arrive together, even in several frames. A bundle
+//! is appended to the stream as one publish, and its confirm applies to all its publishing ids. The
+//! *open* bundle is the one that still collects entries.
 //!
-//! A publisher with a name never gets a PublishError. The stream remembers only a name's highest
-//! id, so an id that has failed would be confirmed as a duplicate once a later one is stored.
-//! Instead the publisher ends, and its unconfirmed ids get no answer. Its client then declares it
-//! again, and repeats them in order.
+//! A publisher with a name never gets a PublishError. For de-duplication, the stream remembers only
+//! the highest publishing id of each name. So if a failed id were repeated after a later one was
+//! stored, it would be confirmed as a duplicate, and lost. Instead the broker ends the publisher,
+//! and leaves its unconfirmed ids unanswered. The client then declares the publisher again, and
+//! repeats those ids in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,11 +26,11 @@ use super::listed::ListedPublisher;
 use super::{Connection, NAME_LEN_MAX, NotPerformed, Wait};
 use crate::codec::{Code, ENTRY_SIZE_FIELD_LEN, Entries, RequestId, key};
 
-/// The most publishing ids in a bundle. This also bounds how far back a subscription from `last`
-/// begins, which is at the start of a bundle.
+/// The maximum number of publishing ids in a bundle. A subscription from `last` begins at the start
+/// of a bundle, so this also bounds how far back it begins.
 const IDS_MAX: usize = 256;
-/// How many bytes of the frame size limit each id in PublishConfirm or PublishError is given. An id
-/// with its code needs ten.
+/// The bytes that are reserved for each publishing id, to compute how many ids fit into one
+/// PublishConfirm or PublishError frame. An id with its error code needs ten.
 const FRAME_BYTES_PER_ID: usize = 16;
 /// The estimated memory of a publisher, without its name.
 const PUBLISHER_BYTES: usize = 512;
@@ -38,8 +41,8 @@ const UNCONFIRMED_BYTES: usize = 128;
 #[derive(Default)]
 pub(super) struct Publishers {
     by_id: BTreeMap<u8, Publisher>,
-    /// The ids that the client has last declared with a name, even if their publishers were refused
-    /// or have ended since.
+    /// The publisher ids whose latest declaration had a name, even if it was refused or the
+    /// publisher has ended since. A Publish with such an id never gets a PublishError.
     named_ids: BTreeSet<u8>,
     /// The number of publishers that were ever declared.
     declared_count: u64,
@@ -74,14 +77,15 @@ struct PublisherKey {
 /// Entries of one publisher that are appended to its stream together.
 struct Bundle {
     entries: Builder,
-    /// If the publisher has a name: the publishing ids of `entries`, which exclude duplicates.
+    /// The publishing ids of `entries`, with which the stream de-duplicates them. Empty if the
+    /// publisher has no name.
     entry_ids: Vec<IdRange>,
     origin: BundleOrigin,
     /// The number of publishing ids in `origin`.
     id_count: usize,
 }
 
-/// The publisher that is told of a bundle's outcome, and the publishing ids that share the outcome.
+/// Whom to tell of a bundle's outcome: its publisher, and the publishing ids to confirm or refuse.
 struct BundleOrigin {
     publisher: PublisherKey,
     ids: Vec<IdRange>,
@@ -120,7 +124,8 @@ impl Bundle {
         self.id_count += 1;
 
         if is_named {
-            // Whatever the stream knows, an id that does not exceed an earlier one is a duplicate.
+            // An id that does not exceed an earlier one of this bundle is a duplicate, whatever the
+            // stream has stored.
             if last_id(&self.entry_ids).is_some_and(|last| publishing_id <= last) {
                 return;
             }
@@ -149,7 +154,8 @@ fn last_id(ranges: &[IdRange]) -> Option<u64> {
     Some(range.first + u64::from(range.len - 1))
 }
 
-/// Appends a publishing id to the ranges. It extends the last range if it follows that directly.
+/// Appends a publishing id to the ranges. An id that directly follows the last range extends that
+/// range.
 #[inline]
 fn push_id(ranges: &mut Vec<IdRange>, id: u64) {
     match ranges.last_mut() {
@@ -211,8 +217,8 @@ impl Publishers {
 }
 
 impl Connection {
-    /// Performs DeclarePublisher. `name` is empty for a publisher without de-duplication. The
-    /// response follows when the stream has answered.
+    /// Handles DeclarePublisher. `name` is empty for a publisher without de-duplication. The
+    /// response is sent later, when the stream has answered.
     pub(super) fn declare_publisher(
         &mut self,
         request_id: RequestId,
@@ -220,6 +226,8 @@ impl Connection {
         name: &str,
         stream: &str,
     ) -> Result<(), NotPerformed> {
+        // Record first whether the id is named, so that it gets no PublishError even if this
+        // declaration is refused.
         let is_id_in_use = self.publishers.by_id.contains_key(&id);
         if !is_id_in_use {
             if name.is_empty() {
@@ -235,7 +243,8 @@ impl Connection {
             return Err(Code::PreconditionFailed.into());
         }
 
-        // A session only learns of a stream's deletion if it has asked that stream for something.
+        // The session only learns of a stream's deletion if it has sent that stream a request, so
+        // it inspects the stream now.
         let inspect = Request::InspectQueue {
             name: &stream.name,
             is_counted: true,
@@ -295,7 +304,8 @@ impl Connection {
         stream
     }
 
-    /// Performs a Publish frame of the publisher with this id.
+    /// Handles a Publish frame from the publisher with this id: checks the permission to write, and
+    /// adds the entries to the open bundle.
     pub(super) fn publish(&mut self, id: u8, entries: Entries<'_>) -> Result<(), NotPerformed> {
         let Some(publisher) = self.publishers.by_id.get(&id) else {
             if !self.publishers.named_ids.contains(&id) {
@@ -341,8 +351,8 @@ impl Connection {
         while let Some((publishing_id, entry)) = entries.next() {
             if let Some(reason) = self.reason_to_refuse(&entry) {
                 if is_named {
-                    // If only the publisher ended, its client would repeat the same message for
-                    // ever.
+                    // Close the whole connection. If only the publisher ended, its client would
+                    // declare it again and repeat the same invalid message forever.
                     let reason = format!("the publishing id {publishing_id}: {reason}");
                     self.close_with_error(Code::PreconditionFailed, &reason);
                 } else {
@@ -386,7 +396,7 @@ impl Connection {
         let Some(bundle) = self.publishers.open_bundle.take() else {
             return;
         };
-        // Only a publisher with a name makes the stream remember one.
+        // The stream's memory limit for producer names only matters if the publisher has a name.
         let names_bytes = if bundle.entry_ids.is_empty() {
             0
         } else {
@@ -430,8 +440,9 @@ impl Connection {
         assert!(previous.is_none(), "each bundle has its own number");
     }
 
-    /// Tells the publishers of the bundles whose outcome is known. If a bundle of a publisher with
-    /// a name has failed, the connection leaves that publisher's stream instead.
+    /// Sends PublishConfirm or PublishError for each bundle whose outcome is known. If a bundle of
+    /// a named publisher has failed, no error is sent. Instead all publishers and subscriptions of
+    /// this connection on that stream are ended.
     pub(super) fn send_confirms(&mut self) {
         let mut confirms = Vec::new();
         self.session.take_confirms(self.channel, &mut confirms);

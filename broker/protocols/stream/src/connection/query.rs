@@ -1,5 +1,9 @@
-//! Stored offsets, and the questions that a stream answers. All pass through its log, so an answer
-//! takes into account what was sent before it.
+//! StoreOffset, and the queries that a stream answers: stored offsets, producers' sequences,
+//! statistics, and the offset for a given start. All of them pass through the stream's Raft log, so
+//! an answer reflects everything that was sent before the query.
+//!
+//! A *call* is a request to a stream's state machine. Its number matches the reply to it. The
+//! *probe* is a temporary consumer that reads one chunk to find the exact offset for a time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,20 +20,21 @@ use warren_session::session::{Call, Expect, Refusal};
 use super::{Connection, NAME_LEN_MAX, NotPerformed, Wait, refusal_code};
 use crate::codec::{Code, RequestId, key, offset_type};
 
-/// The most queries of one connection that wait for their streams: as many as there are numbers for
-/// calls.
+/// The maximum number of unanswered queries on one connection. A query is identified by a `u8`
+/// while it waits for its stream's reply.
 const QUERIES_MAX: usize = 256;
 
 /// A connection's unanswered queries, and the offsets that it has yet to store.
 #[derive(Default)]
 pub(super) struct Queries {
-    /// The queries that wait for their streams' replies, by the numbers of their calls.
+    /// The queries that wait for their streams' replies, by the number that each reply will carry.
     pending: BTreeMap<u8, Query>,
-    /// The queries for a time that wait for the probe to become free.
+    /// The queries for the offset at a time that wait until the current probe is finished.
     waiting_for_probe: VecDeque<TimeQuery>,
     probe: Option<Probe>,
-    /// The offsets that are not sent yet, by their stream's group id and their name. Only the last
-    /// one of a name matters.
+    /// The offsets from StoreOffset frames that are not sent to their streams yet, by the stream's
+    /// group id and the name to store them under. A later offset replaces an earlier one with the
+    /// same key.
     unsent_offsets: BTreeMap<(GroupId, String), u64>,
 }
 
@@ -41,16 +46,17 @@ struct Query {
     time_ms: Option<u64>,
 }
 
-/// A query for the offset at a time, after the stream's reply.
+/// A query for the offset at a time, to which the stream has replied, and which still needs a
+/// probe.
 struct TimeQuery {
     query: Query,
-    /// The stream's next offset according to that reply. It is the answer if no message is as new
-    /// as the time.
+    /// The stream's next offset according to its reply. It is the answer to the query if all
+    /// messages are older than the requested time.
     next_offset: u64,
 }
 
-/// A consumer that reads one chunk to find the offset at a time, because the stream's index only
-/// knows it roughly. A connection has one at a time.
+/// A temporary consumer that reads one chunk to find the exact offset at a given time, which the
+/// stream's index only knows roughly. A connection runs at most one probe at once.
 struct Probe {
     time_query: TimeQuery,
     consumer: u32,
@@ -59,9 +65,9 @@ struct Probe {
 /// What a probe for the offset at a time has found.
 #[derive(Clone, Copy)]
 pub(super) enum ProbeOutcome {
-    /// The offset of the first message that is as new as the time.
+    /// The offset of the first message at or after the requested time.
     Found(u64),
-    /// No message is as new as the time.
+    /// All messages are older than the requested time.
     NoMessage,
     Failed(Code),
 }
@@ -72,14 +78,15 @@ impl Queries {
         self.pending.len() + self.waiting_for_probe.len() >= QUERIES_MAX
     }
 
-    /// Whether a query waits for the probe, and the probe is free.
+    /// Whether a probe can start: a query needs one, and none is running.
     pub(super) fn has_new_probe(&self) -> bool {
         self.probe.is_none() && !self.waiting_for_probe.is_empty()
     }
 }
 
 impl Connection {
-    /// Sends a request to the stream with this group id.
+    /// Sends a request to the state machine of the stream with this group id. `expect` says whether
+    /// a reply is wanted.
     pub(super) fn call_stream(&mut self, group: GroupId, request: Kind, expect: Expect) {
         let request = StreamRequest {
             kind: Some(request),
@@ -93,16 +100,17 @@ impl Connection {
         );
     }
 
-    /// How much memory one stream may use for producers' names, and how much again for the names
-    /// of stored offsets. Both need a limit because they stay when their clients leave.
+    /// The memory limit in bytes for the producer names that one stream remembers. The same limit
+    /// applies separately to the names of its stored offsets. Both need a limit because the names
+    /// outlive their clients.
     pub(super) fn names_bytes(&mut self) -> u64 {
         let bytes_per_kind = self.session.limits().topology_bytes_max / 2;
         let stream_count = self.session.catalog().stream_count().max(1);
         (bytes_per_kind / stream_count) as u64
     }
 
-    /// Performs StoreOffset. The offset is sent to its stream when the input is processed. The
-    /// frame has no response, so a refusal is only logged.
+    /// Handles StoreOffset. The offset is only collected here, and `send_offsets` later sends it to
+    /// its stream. The frame has no response, so a refusal is only logged.
     pub(super) fn store_offset(
         &mut self,
         name: &str,
@@ -132,7 +140,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends the offsets that StoreOffset frames have left to their streams.
+    /// Sends the offsets that were collected from StoreOffset frames to their streams.
     pub(super) fn send_offsets(&mut self) {
         for ((group, name), offset) in std::mem::take(&mut self.queries.unsent_offsets) {
             let request = Kind::StoreOffset(NamedNumber {
@@ -143,8 +151,8 @@ impl Connection {
         }
     }
 
-    /// Performs QueryOffset or QueryPublisherSequence: asks the stream for the offset or for the
-    /// highest publishing id that it keeps under `name`.
+    /// Handles QueryOffset or QueryPublisherSequence: asks the stream for the stored offset, or for
+    /// the highest publishing id, that it keeps under `name`.
     pub(super) fn query_by_name(
         &mut self,
         request_id: RequestId,
@@ -166,8 +174,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Performs ResolveOffsetSpec, which asks for the offset of `start`. Without a `start` it
-    /// performs StreamStats, which asks for the stream's first and last offsets.
+    /// Handles ResolveOffsetSpec, which asks for the offset of `start`. Without a `start` it
+    /// handles StreamStats, which asks for the stream's first and last offsets.
     pub(super) fn query_offsets(
         &mut self,
         request_id: RequestId,
@@ -192,8 +200,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends `request` to the query's stream under a free call number, and keeps the query until
-    /// the reply with that number arrives.
+    /// Sends `request` to the query's stream, tagged with a number that no pending query has. Keeps
+    /// the query until the reply with that number arrives.
     fn send_query(&mut self, query: Query, request: Kind) {
         let number = (0..=u8::MAX)
             .find(|number| !self.queries.pending.contains_key(number))
@@ -202,8 +210,9 @@ impl Connection {
         self.queries.pending.insert(number, query);
     }
 
-    /// Handles a stream's reply to the call with this number: responds to the client, or queues a
-    /// query for a time for the probe.
+    /// Handles a stream's reply to the pending query with this number, and responds to the client.
+    /// A query for the offset at a time is not finished yet: it is queued for a probe, which finds
+    /// the exact offset.
     pub(super) fn on_reply(&mut self, number: u8, reply: Result<Reply, Refusal>) {
         let Some(query) = self.queries.pending.remove(&number) else {
             return;
@@ -272,8 +281,9 @@ impl Connection {
             .u64(offset);
     }
 
-    /// Starts the probe for the next query that waits for it, if the probe and the channel are
-    /// free.
+    /// Starts a probe, the consumer that finds the offset at a time, for the next query that needs
+    /// one. Does nothing while a probe runs, or the connection waits for an answer from the
+    /// session.
     pub(super) fn start_probe(&mut self) {
         while self.wait.is_none() && self.queries.probe.is_none() && self.session.may_work() {
             let Some(time_query) = self.queries.waiting_for_probe.pop_front() else {
@@ -308,7 +318,8 @@ impl Connection {
             return;
         };
         match result {
-            // The grant drains, so the stream also answers if it has no such chunk.
+            // Grant one chunk with `drain`, so that the stream also answers if it has no such
+            // chunk.
             Ok(()) => self.session.grant(consumer, 1, true, false),
             Err(refusal) => self.end_probe(consumer, ProbeOutcome::Failed(refusal_code(&refusal))),
         }

@@ -1,8 +1,11 @@
-//! Subscriptions, their credit and their chunks, and their turns in a consumer group.
+//! Subscriptions: their credit, their deliveries, and their part in consumer groups with a single
+//! active consumer. A *chunk* is the consecutive messages of one Deliver frame, and the unit of
+//! credit.
 //!
-//! An ordinary subscription is one consumer of the session, its *reader*. A member of a consumer
-//! group has one consumer that only holds its membership. While the member is the active one, which
-//! is called its *turn*, it has a second, hidden consumer as its reader:
+//! An ordinary subscription is one consumer of the session, called its *reader*. A subscription in
+//! a consumer group, called a *member*, has one consumer that reads nothing and only keeps it in
+//! the group. A *turn* is a period in which the member is the group's active one. During its turn,
+//! the member has a second, hidden consumer as its reader:
 //!
 //! ```text
 //!   the turn begins ──▶ ConsumerUpdate(active) ──▶ the client responds ──▶ the reader starts
@@ -30,9 +33,10 @@ use super::{Connection, NAME_LEN_MAX, NotPerformed, Wait};
 use crate::arguments::properties_table;
 use crate::codec::{Code, RequestId, Subscribe, Writer, key, map_value};
 
-/// The usual size limit for a chunk's entries: what a leader adds to its log at once.
+/// The size limit for a chunk's entries, unless the frame size limit is lower. It is as much as a
+/// stream's leader appends to its log at once.
 const CHUNK_BYTES: u32 = 128 << 10;
-/// The most bytes of Deliver that precede the entries.
+/// The maximum length of the fields that precede the entries in a Deliver frame.
 const DELIVER_HEAD_LEN: u32 = 65;
 /// A client that does not respond to ConsumerUpdate for this long is disconnected, as in RabbitMQ.
 const UPDATE_TIMEOUT_MS: u64 = 60_000;
@@ -40,12 +44,12 @@ const UPDATE_TIMEOUT_MS: u64 = 60_000;
 const SUBSCRIPTION_BYTES: usize = 512;
 /// The estimated memory of one copy of a property, without its key and value.
 const PROPERTY_BYTES: usize = 64;
-/// How many copies of a subscription's properties the estimate of its memory counts.
+/// The estimate of a subscription's memory counts its properties this many times.
 const PROPERTY_COPIES: usize = 3;
 
 pub(super) struct Subscription {
     pub(super) stream: Arc<Queue>,
-    /// The options with which a reader is started.
+    /// The options for starting the consumer that reads the subscription's chunks.
     options: StreamOptions,
     /// `None` while the subscription is an inactive member of a consumer group.
     reader: Option<ChunkReader>,
@@ -68,13 +72,16 @@ struct ChunkReader {
 struct Membership {
     /// The consumer that represents the subscription in the group. It reads nothing.
     consumer: u32,
-    /// Whether the client has the response to its Subscribe.
+    /// Whether the member's consumer has started, and the client has got the response to its
+    /// Subscribe.
     is_started: bool,
-    /// The latest turn of which the stream has notified the member.
+    /// The stream's latest notice about this member's turn as the active consumer: the turn's
+    /// number, and whether it is over.
     turn: Turn,
     /// The number of the turn for which the client was last told to be active.
     activated_turn: u64,
-    /// The number of the last turn that the member has released.
+    /// The number of the last turn that the member has given back to the stream, so that another
+    /// member can become active.
     released_turn: u64,
     pending_update: Option<PendingUpdate>,
 }
@@ -88,7 +95,8 @@ struct PendingUpdate {
     deadline_ms: u64,
 }
 
-/// What brings the client of a group's member in line with the member's turn.
+/// The next action that makes a client's state (active or inactive) match what the stream has
+/// decided for its member of a consumer group.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TurnStep {
     /// Tell the client that it is active.
@@ -109,8 +117,9 @@ impl ChunkReader {
 }
 
 impl Membership {
-    /// The next step for a client that is active or not. `None` if it is in line with the turn, or
-    /// if a response from it or to it is outstanding.
+    /// Decides what to do so that the client's state, `is_client_active`, matches the member's
+    /// latest turn. Returns `None` if it matches already, or if the response to Subscribe or to a
+    /// ConsumerUpdate is still outstanding.
     fn next_step(&self, is_client_active: bool) -> Option<TurnStep> {
         if !self.is_started || self.pending_update.is_some() {
             return None;
@@ -165,7 +174,8 @@ fn stream_from(start: At) -> StreamFrom {
 }
 
 impl Connection {
-    /// Performs Subscribe. The response follows when the subscription's consumer has started.
+    /// Handles Subscribe: starts the subscription's consumer. The response is sent later, when that
+    /// consumer has started.
     pub(super) fn subscribe(
         &mut self,
         request_id: RequestId,
@@ -224,7 +234,7 @@ impl Connection {
     }
 
     /// The consumer group that a subscription with these properties joins, if any. Fails if the
-    /// property `name` is too long, or is missing for a group.
+    /// property `name` is too long, or is missing although the subscription asks to join a group.
     fn requested_membership(
         &mut self,
         properties: &[(&str, &str)],
@@ -246,7 +256,8 @@ impl Connection {
         }))
     }
 
-    /// The options for a subscription's readers: their start, their filter and their chunks' size.
+    /// Builds the options for the consumers that read a subscription's chunks: where they start,
+    /// how they filter, and the size limit for a chunk.
     fn reader_options(&self, request: &Subscribe<'_>) -> StreamOptions {
         let filter = request
             .properties
@@ -303,8 +314,10 @@ impl Connection {
             .consume(self.channel, &stream.name, &tag, consume)
     }
 
-    /// Goes on when a consumer of the subscription `id` has started, or has failed to with `code`.
-    /// `request_id` is that of the Subscribe, and `None` for the reader of a group's member.
+    /// Handles the result `code` of starting a consumer for the subscription `id`. On success the
+    /// consumer gets its credit; on failure the subscription ends. `request_id` is that of the
+    /// Subscribe to respond to. It is `None` if the consumer was started because a group's member
+    /// has become active.
     pub(super) fn on_consumer_started(
         &mut self,
         request_id: Option<RequestId>,
@@ -327,7 +340,8 @@ impl Connection {
         } else if request_id.is_some() {
             self.end_subscription(id);
         } else {
-            // There is no response that could tell the client of the failure.
+            // No request is waiting for a response, so a MetadataUpdate has to tell the client of
+            // the failure.
             let group = subscription.stream.group;
             self.leave_stream(group);
         }
@@ -343,7 +357,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Removes a subscription and ends its consumers. Returns its stream, if it has existed.
+    /// Removes a subscription and ends its consumers. Returns its stream, or `None` if there is no
+    /// subscription with this id.
     fn end_subscription(&mut self, id: u8) -> Option<Arc<Queue>> {
         let subscription = self.subscriptions.remove(&id)?;
         for consumer in subscription.consumers() {
@@ -368,8 +383,9 @@ impl Connection {
         stream
     }
 
-    /// Handles a consumer that the stream or the session has ended. A probe's query fails. For a
-    /// subscription, the connection leaves the stream.
+    /// Handles a consumer that the stream or the session has ended. If it was the probe that looks
+    /// up the offset for a time, that query fails. If it belonged to a subscription, all publishers
+    /// and subscriptions of this connection on that stream are ended.
     pub(super) fn on_consumer_ended(&mut self, consumer: u32) {
         self.end_probe(consumer, ProbeOutcome::Failed(Code::NotAvailable));
 
@@ -383,8 +399,8 @@ impl Connection {
         }
     }
 
-    /// Performs Credit: the subscription `id` may get `credit` more chunks. An inactive
-    /// subscription keeps the credit for later, although its client gets a refusal.
+    /// Handles Credit: the subscription `id` may get `credit` more chunks. An inactive subscription
+    /// keeps the credit for later, although its client gets a refusal.
     pub(super) fn add_credit(&mut self, id: u8, credit: u16) {
         let Some(Subscription { listed, .. }) = self.subscriptions.get_mut(&id) else {
             self.refuse_credit(id, Code::NoSubscription);
@@ -406,7 +422,8 @@ impl Connection {
             .u8(id);
     }
 
-    /// Passes a subscription's current credit on to its reader, if it has one.
+    /// Passes a subscription's current credit on to the consumer that reads its chunks, if there is
+    /// one.
     fn grant_credit(&mut self, id: u8) {
         if let Some(subscription) = self.subscriptions.get(&id)
             && let Some(reader) = subscription.reader
@@ -417,7 +434,8 @@ impl Connection {
         }
     }
 
-    /// Sends a chunk to the client as Deliver. A chunk for the probe ends the probe instead.
+    /// Sends a chunk to the client as Deliver. If the chunk is for the probe, the consumer that
+    /// looks up the offset for a time, it answers that query instead.
     pub(super) fn deliver(&mut self, parcel: Parcel) {
         let Parcel::Delivery(chunk) = parcel else {
             return;
@@ -448,8 +466,9 @@ impl Connection {
             });
     }
 
-    /// Handles a stream's notice that a member's turn has begun or is over. `notice` is an encoded
-    /// [`Turn`]. One that is not newer than the member's last is ignored.
+    /// Handles a stream's notice that a subscription has become the active one of its consumer
+    /// group, or must step down. `notice` is an encoded [`Turn`]. A notice that is not newer than
+    /// the subscription's last one is ignored.
     pub(super) fn on_turn(&mut self, notice: &[u8]) {
         let Ok(turn) = Turn::decode(notice) else {
             return;
@@ -473,8 +492,9 @@ impl Connection {
         }
     }
 
-    /// Takes the next step that brings the client in line with the turn of the subscription `id`,
-    /// if that is a member of a consumer group.
+    /// Takes the next step to activate or deactivate the subscription `id`, as its consumer group
+    /// requires: sends the client a ConsumerUpdate, or tells the stream that the client has stepped
+    /// down. Does nothing if the subscription is in no group, or no step is due.
     fn follow_turn(&mut self, id: u8) {
         // A reader that is still starting must not be ended, because the channel waits for it.
         if matches!(self.wait, Some(Wait::Consumer(_, starting_id)) if starting_id == id) {
@@ -522,7 +542,7 @@ impl Connection {
     }
 
     /// Handles the client's response to a ConsumerUpdate. A subscription that has become active
-    /// begins to read at `start`, or else where its Subscribe has said.
+    /// begins to read at `start`. Without one, it begins at the start that its Subscribe has given.
     pub(super) fn on_consumer_update_response(&mut self, correlation: u32, start: Option<At>) {
         let updated = self
             .subscriptions

@@ -1,4 +1,5 @@
-//! Creates and deletes streams and super streams, and tells clients where they are.
+//! Creates and deletes streams and super streams, and tells clients which nodes serve a stream. A
+//! *super stream* is an exchange with streams bound to it, which are its *partitions*.
 
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ struct StreamLocation<'a> {
 }
 
 impl<'a> StreamLocation<'a> {
-    /// The location of a stream that the client is not told about, for the reason in `code`.
+    /// Creates the entry for a stream whose location is not given, with the reason in `code`.
     fn refused(name: &'a str, code: Code) -> Self {
         Self {
             name,
@@ -75,7 +76,7 @@ fn broker_reference<'a>(brokers: &mut Vec<&'a HostAndPort>, address: &'a HostAnd
 }
 
 impl Connection {
-    /// Performs Create. If the stream exists with the same settings, the response is
+    /// Handles Create. If the stream exists with the same settings, the response is
     /// [`Code::StreamExists`].
     pub(super) fn create_stream(
         &mut self,
@@ -135,8 +136,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Performs CreateSuperStream. Each of the `partitions` is a new stream, which is bound with
-    /// the key at the same position in `keys`.
+    /// Handles CreateSuperStream. Each of the `partitions` is a new stream, which is bound with the
+    /// key at the same position in `keys`.
     pub(super) fn create_super_stream(
         &mut self,
         request_id: RequestId,
@@ -172,7 +173,8 @@ impl Connection {
         self.request_change(request_id, Request::DeleteSuperStream(name), Code::Ok);
     }
 
-    /// Asks the session for a change of the metadata. Once it is made, the client gets `success`.
+    /// Asks the session for a change of the metadata. Once the change is made, the client gets a
+    /// response with the code `success`.
     fn request_change(&mut self, request_id: RequestId, request: Request<'_>, success: Code) {
         self.session.request(self.channel, request);
         self.wait = Some(Wait::Change(request_id, success));
@@ -201,8 +203,8 @@ impl Connection {
         tracing::info!(%peer, ?reason, "a request about a stream is refused");
     }
 
-    /// Checks that the user has at least one of these kinds of access to a resource. `need` builds
-    /// the permission for one kind.
+    /// Checks that the user has at least one of `accesses` to a resource. `need` builds the
+    /// permission to check for one kind of access.
     fn check_any_access<'a>(
         &mut self,
         accesses: &[Access],
@@ -223,8 +225,8 @@ impl Connection {
         Err(Code::AccessRefused.into())
     }
 
-    /// Performs Partitions, which lists the streams of a super stream. With a `routing_key` it
-    /// performs Route, which lists only those that are bound with that key.
+    /// Handles Partitions, which lists the streams of a super stream. With a `routing_key` it
+    /// handles Route, which lists only the streams that are bound with that key.
     pub(super) fn list_partitions(
         &mut self,
         request_id: RequestId,
@@ -245,8 +247,8 @@ impl Connection {
             partitions.retain(|(_, binding)| binding.routing_key == *routing_key);
         }
 
-        // The checks go on after a failure, so that an authorization backend gets all its
-        // questions in one wait.
+        // The checks go on after a failure, so that all questions to an authorization backend are
+        // asked at once, and the request waits only once.
         let mut verdict = Ok(());
         for (queue, _) in &partitions {
             let permission =
@@ -260,7 +262,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Performs Metadata: tells the client at which nodes it reaches the streams with these names.
+    /// Handles Metadata: tells the client the addresses of the leader and the other replicas of
+    /// each named stream.
     pub(super) fn locate_streams(
         &mut self,
         request_id: RequestId,
@@ -301,9 +304,10 @@ impl Connection {
             };
 
             let mut addresses = replica_addresses(&catalog, stream, listener);
-            // This node serves the stream as well as any other. A client on its machine gains
-            // nothing by going elsewhere, and the Java client, if it is given only `localhost`,
-            // waits until that is named as the leader.
+            // Name this node as the leader if no replica has an address, or the client is on this
+            // machine. Any node can serve any stream, so a local client gains nothing by going
+            // elsewhere. And the Java client, if it is given only `localhost`, waits until that
+            // address is named as the leader.
             if addresses.is_empty() || is_client_local {
                 addresses.retain(|address| *address != local_address);
                 addresses.insert(0, local_address);
@@ -338,9 +342,9 @@ impl Connection {
     }
 }
 
-/// The addresses that the nodes with a stream's replicas advertise for this listener, without nodes
-/// that are down or drained. The preferred leader comes first. A client loses nothing if another
-/// replica leads at the moment.
+/// The addresses that the nodes with a stream's replicas advertise for this listener. Nodes that
+/// are down or drained are left out. The preferred leader comes first. It may not be the current
+/// leader, which does no harm because any node can serve the stream.
 fn replica_addresses<'a>(
     catalog: &'a Catalog,
     stream: &Queue,

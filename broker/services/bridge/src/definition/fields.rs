@@ -10,15 +10,16 @@ use super::Flow;
 use crate::options::Options;
 
 const PREFETCH_DEFAULT: u16 = 1_000;
-/// Every running link has copies of its URI, and compares all of its upstream's at each tick.
+/// The longest URI in a parameter. URIs are limited in length and number because every running link
+/// has copies of its URI, and compares all URIs of its upstream when the metadata change.
 const URI_LEN_MAX: usize = 2_048;
 const URIS_MAX: usize = 64;
 const RECONNECT_DELAY_MS_DEFAULT: u64 = 5_000;
-/// RabbitMQ counts the delay in whole seconds. With less, a failing bridge would flood its peer
-/// with connections.
+/// The shortest `reconnect-delay` other than 0. RabbitMQ counts the delay in whole seconds. With
+/// less, a failing bridge would flood its peer with connections.
 const RECONNECT_DELAY_S_MIN: f64 = 1.0;
 
-/// The keys of a parameter's value. Each key is removed when it is read.
+/// A reader for the keys of a parameter's JSON value. Each key is removed when it is read.
 pub(super) struct Fields<'a> {
     /// The parameter's name.
     name: &'a str,
@@ -125,7 +126,7 @@ impl<'a> Fields<'a> {
         text.ok()
     }
 
-    /// Reads a text for which empty means absent.
+    /// Reads a text of at most 255 bytes. An empty one counts as absent.
     pub(super) fn name(&mut self, key: &str) -> Option<ShortStr> {
         self.text(key).filter(|name| !name.is_empty())
     }

@@ -39,7 +39,8 @@ pub enum Kind {
 /// The settings of a federation upstream.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Upstream {
-    /// Alternatives. A URI without a host is this cluster.
+    /// The upstream's URIs, of which the link uses any one that works. A URI without a host is this
+    /// cluster.
     pub uris: Vec<Uri>,
     pub flow: Flow,
     /// The exchange's name at the upstream, if that differs from the local one.
@@ -69,9 +70,9 @@ impl Upstream {
         }
     }
 
-    /// Reads the keys that a set can override.
+    /// Reads the keys of an upstream that an upstream set can override: all but `uri`.
     fn read_options(fields: &mut Fields<'_>) -> Self {
-        // These have no effect.
+        // These keys are accepted for compatibility with RabbitMQ, and have no effect.
         fields.boolean(&["bind-nowait"]);
         fields.choice("channel-use-mode", &["multiple", "single"]);
         fields.text("ha-policy");
@@ -119,7 +120,7 @@ struct SelectedUpstream<'a> {
     /// The parameter's settings, with the overrides of the set through which it is selected.
     upstream: Arc<Upstream>,
     faults: Vec<String>,
-    /// The tenant whose permissions limit the upstream's links.
+    /// The user whose permissions limit the upstream's links; `None` for an administrator.
     owner: Option<&'a Owner>,
 }
 
@@ -136,8 +137,9 @@ impl<'a> SelectedUpstream<'a> {
         }
     }
 
-    /// Makes the owner of a set the owner of this member. A set's overrides can name any queue, so
-    /// they must not get the permissions of whoever has set the upstream.
+    /// Limits this upstream's links to the permissions of the user who has defined the upstream
+    /// set. A set's overrides can name any queue, so they must not get the permissions of whoever
+    /// has defined the upstream.
     fn restrict_to(&mut self, set_owner: &'a Owner) {
         self.owner = Some(set_owner);
 

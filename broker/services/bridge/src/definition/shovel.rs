@@ -19,7 +19,7 @@ pub struct Shovel {
     pub destination: Address,
     pub flow: Flow,
     pub delete_after: DeleteAfter,
-    /// The seconds from each connect until the shovel deletes itself.
+    /// The seconds from each connect until the shovel deletes itself; `None`: no time limit.
     pub lifetime_s: Option<u64>,
     pub consumer_tag: Option<ShortStr>,
     pub consumer_arguments: Table,
@@ -27,21 +27,23 @@ pub struct Shovel {
     pub adds_timestamp: bool,
     /// Encoded properties that replace the message's own.
     pub properties: Option<Bytes>,
-    /// Deleting the shovel has to be forced.
+    /// Whether the shovel is marked as internal, so that deleting it has to be forced.
     pub is_internal: bool,
 }
 
-/// One end of a shovel. It has at most one of a queue and an exchange.
+/// The source or the destination of a shovel. It has at most one of a queue and an exchange.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Address {
     /// `amqp091` or `local`.
     pub protocol: &'static str,
-    /// Alternatives. A URI without a host is this cluster.
+    /// The broker's URIs, of which the shovel uses any one that works. A URI without a host is this
+    /// cluster.
     pub uris: Vec<Uri>,
     pub queue: Option<ShortStr>,
     /// The arguments with which a missing queue is declared.
     pub queue_arguments: Table,
-    /// Whether a missing queue is waited for instead; `None`: as the configuration says.
+    /// Whether the shovel waits for a missing queue instead of declaring it; `None`: as the
+    /// configuration says.
     pub is_predeclared: Option<bool>,
     pub exchange: Option<ShortStr>,
     pub routing_key: Option<ShortStr>,
@@ -51,7 +53,7 @@ pub struct Address {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeleteAfter {
     Never,
-    /// As many as are ready when it starts.
+    /// As many messages as are ready in the source queue when the shovel starts.
     QueueLength,
     Count(u64),
 }
@@ -59,15 +61,16 @@ pub enum DeleteAfter {
 /// How a shovel from an exchange gets its messages: by a binding to a queue of its own.
 #[derive(PartialEq)]
 pub(crate) struct Subscription {
-    /// Where the queue is, in the form of [`Shovel::queue_place`].
+    /// Whether the queue is in this cluster, and its vhost, in the form of [`Shovel::queue_place`].
     queue_place: String,
     pub(crate) exchange: ShortStr,
     pub(crate) routing_key: ShortStr,
 }
 
 impl Shovel {
-    /// Identifies where a shovel from an exchange has its own queue. Hosts and logins may change
-    /// without changing it. `None` for a shovel from a queue.
+    /// Identifies where a shovel from an exchange has its own queue: in this cluster or not, and in
+    /// which vhost. Hosts and logins may change without changing it. `None` for a shovel from a
+    /// queue.
     pub(crate) fn queue_place(&self) -> Option<String> {
         match (&self.source.exchange, self.source.uris.first()) {
             (Some(_), Some(uri)) => Some(format!("{} {}", uri.host.is_empty(), uri.vhost)),

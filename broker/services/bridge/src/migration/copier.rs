@@ -1,11 +1,15 @@
-//! Copies the messages of the source's queues into the queues here, and holds the originals until
-//! it is told what to do.
+//! The *copier* copies the messages of a migrating vhost from the old broker (the *source*) into
+//! the queues here. It *holds* the *originals*, that is, leaves them unacknowledged, until it is
+//! told what to do.
 //!
 //! One channel holds them all, so whatever ends it gives all of them back. The
 //! [driver](super::driver) decides what is taken and acknowledged.
 //!
 //! A *spare* is a copy that the copier publishes back to the source, of a message that would exceed
 //! its delivery limit there if it were given back.
+//!
+//! A queue's *mark* is a running sum of its messages' hashes, or for a stream the next offset. A
+//! queue is *quiet* while the source has no delivery of it on its way.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -31,17 +35,22 @@ use crate::port::{Error, Event, Local, Message, Result};
 use crate::pump::{STREAM_OFFSET, delivery_count, offset_of};
 use crate::remote::event_of;
 
-/// The most that one consumer can hold. Without a limit, that of a quorum queue would get 2,000.
+/// The prefetch limit of the consumers that copy messages: the highest possible one. Without a
+/// limit, the consumer of a quorum queue would only get 2,000.
 const PREFETCH: u16 = u16::MAX;
-/// A stream's messages are acknowledged at once, which only gives credit.
+/// The prefetch limit for a stream. Its messages are acknowledged at once, which removes nothing
+/// and only gives credit.
 const STREAM_PREFETCH: u16 = 1_000;
-/// The pause between the round trips that show that nothing is on its way.
+/// The pause between the round trips to the old broker, which show that no delivery is on its way.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 const INPUT_BYTES: usize = 256 << 10;
-/// The header of a spare, with the id of the driver that has made it.
+/// The header of a copy that was published back to the old broker, because the original would
+/// exceed its delivery limit there. Its value is the id of the migration driver that has made the
+/// copy.
 const SPARE: &str = "x-warren-spare";
 
-/// The handle of the task that copies. If it is dropped, the task gives all messages back.
+/// The handle of the task that copies a migrating vhost's messages from the old broker. If it is
+/// dropped, the task gives all messages back.
 pub struct Copier {
     orders_tx: mpsc::UnboundedSender<Order>,
     progress: Rc<RefCell<Holding>>,
@@ -51,23 +60,25 @@ pub struct Copier {
 /// What a [`Copier`] tells its task.
 enum Order {
     Take(Take),
-    /// Acknowledge these originals, give back all other messages, and end.
+    /// Acknowledge these copied messages at the old broker, give back all others, and end.
     End(Vec<(String, Copied)>),
 }
 
-/// The task that takes messages from the source, and publishes them here.
+/// The task that takes messages from the broker that a vhost moves from, and publishes them here.
 struct Task {
     source: Connection,
-    /// `None` if the messages were copied by an earlier driver, and are only taken to be
-    /// acknowledged.
+    /// The session that publishes the copies here. `None` if the messages were copied earlier, and
+    /// are only taken again to be acknowledged.
     destination: Option<(Client, Local)>,
-    /// The driver's id, which marks this task's spares.
+    /// The id of the migration driver. It marks the copies that this task publishes back to the old
+    /// broker.
     driver_id: i64,
-    /// A consumer's tag begins with an index into this list.
+    /// The state of each queue that is copied. A consumer's tag begins with an index into this
+    /// list.
     queues: Vec<Queue>,
     /// The index of each queue, by its name.
     indexes: BTreeMap<String, usize>,
-    /// The queue of each unanswered get.
+    /// For each unanswered `basic.get`, the index of its queue.
     gets: VecDeque<usize>,
     /// The message that waits for room in the destination, with its queue.
     waiting: Option<(usize, Message)>,
@@ -79,43 +90,47 @@ struct Task {
     progress: Rc<RefCell<Holding>>,
 }
 
-/// The state of the periodic question to the source. Its answer shows that all deliveries which the
-/// source had sent before the question have arrived.
+/// The state of the periodic round trip to the old broker. Its answer shows that all deliveries
+/// which that broker had sent before the request have arrived.
 #[derive(Clone, Copy)]
 enum RoundTrip {
-    /// The question was sent at this time, and is not answered yet.
+    /// The request was sent at this time, and is not answered yet.
     Sent(Instant),
-    /// The next question is to be sent at this time.
+    /// The next request is to be sent at this time.
     Due(Instant),
 }
 
-/// What the task has taken from one of the source's queues.
+/// The messages that the copying task has taken from one queue of the old broker.
 #[derive(Default)]
 struct Queue {
-    /// The latest order for the queue.
+    /// The migration driver's latest order to take the queue's messages.
     take: Take,
-    /// The messages in the order of their arrival, without the spares.
+    /// The messages that were taken, in the order of their arrival, without the copies that this
+    /// task has published back.
     held: Vec<Original>,
-    /// The positions in `held` of the messages that have spares.
+    /// The positions in `held` of the messages that were published back as fresh copies, because
+    /// they have reached their delivery limit.
     spared_positions: Vec<u64>,
-    /// The delivery tags of the spares that have arrived.
+    /// The delivery tags of those fresh copies that have arrived again.
     spare_tags: Vec<u64>,
-    /// How many consumers it has had. A quorum queue counts each as long as it holds a message.
+    /// How many consumers the task has started on the queue. A quorum queue counts each of them as
+    /// long as it holds a message.
     consumers: u64,
     /// How many of the held messages the queue here has confirmed.
     confirmed: usize,
-    /// The tag of its consumer, and how many more messages that can get.
+    /// The tag of the task's present consumer, and how many more messages that can get.
     consumer: Option<(ShortStr, u16)>,
-    /// When the latest order or message came.
+    /// When the latest order or message for this queue came.
     changed_at: Option<Instant>,
-    /// For how long after `changed_at` the source has certainly sent nothing.
+    /// For how long after `changed_at` the old broker has certainly sent no message of this queue.
     quiet: Duration,
 }
 
 /// A message that was taken from the source.
 struct Original {
     tag: u64,
-    /// The [`Copied::mark`] of its queue's messages up to this one.
+    /// The sum of the hashes of its queue's messages up to this one, or for a stream the next
+    /// offset: see [`Copied::mark`].
     mark: u64,
 }
 
@@ -125,7 +140,8 @@ impl Queue {
         self.quiet = Duration::ZERO;
     }
 
-    /// Whether the first held messages are the `copied` ones.
+    /// Whether the first messages that were taken from the queue are the `copied` ones, by their
+    /// number and hashes.
     fn holds(&self, copied: &Copied) -> bool {
         let originals = self.held.get(..copied.count as usize).unwrap_or_default();
         originals
@@ -156,8 +172,8 @@ async fn open_destination(shared: &Arc<Shared>, vhost: &str) -> Result<Client> {
 }
 
 impl Copier {
-    /// Spawns the task for the driver with this `id`. Without `shared`, the task takes messages but
-    /// copies none.
+    /// Spawns the copying task for the migration driver with this `id`. Without `shared`, the task
+    /// takes messages from the old broker but copies none.
     ///
     /// # Errors
     /// If the vhost cannot be opened here.
@@ -213,17 +229,19 @@ impl Copier {
             .entry(take.queue.clone())
             .or_default()
             .quiet_ms = 0;
-        // A task that has ended has reported why.
+        // If the task has ended, it has already reported why.
         let _ = self.orders_tx.send(Order::Take(take));
     }
 
-    /// What the task holds, and how much of it is copied.
+    /// For each queue: how many messages the task has taken from the old broker, and how many of
+    /// them are copied.
     pub fn holding(&self) -> Holding {
         self.progress.borrow().clone()
     }
 
-    /// Acknowledges the first messages that were taken from these queues, if they are the copied
-    /// ones, and gives back all others. Waits for at most this time until the source has done that.
+    /// Ends the copying. At the old broker, acknowledges the first messages that were taken from
+    /// each of these queues, if they are the copied ones, and gives back all others. Waits for at
+    /// most the time `within` until that is done.
     pub async fn end(self, originals: Vec<(String, Copied)>, within: Duration) {
         let _ = self.orders_tx.send(Order::End(originals));
         let _ = timeout(within, self.task).await;
@@ -264,7 +282,8 @@ impl Task {
         let _ = self.source.close("OK").await;
     }
 
-    /// Looks at the deliveries that are still on their way, because one of them may need a spare.
+    /// Receives the deliveries that are still on their way. One of them may have reached its
+    /// delivery limit, and has to be published back as a fresh copy before it is given back.
     async fn drain(&mut self) -> client::Result<()> {
         self.destination = None;
         for queue in &mut self.queues {
@@ -281,7 +300,7 @@ impl Task {
             while matches!(self.round_trip, RoundTrip::Sent(_)) {
                 match self.source.next_event() {
                     Ok(Some(event)) => {
-                        // One faulty message must not keep the others from getting their spares.
+                        // One faulty message must not keep the others from being published back.
                         let _ = self.on_event(event);
                     }
                     Ok(None) => self.source.socket.turn().await?,
@@ -293,16 +312,16 @@ impl Task {
         Ok(())
     }
 
-    /// Sends a question that has no effect: a passive declaration of an exchange that always
-    /// exists.
+    /// Begins a round trip to the old broker with a request that has no effect: a passive
+    /// declaration of an exchange that always exists.
     fn begin_round_trip(&mut self) {
         self.round_trip = RoundTrip::Sent(Instant::now());
         self.source
             .send(&methods::exchange_declaration(&"amq.direct".into(), None));
     }
 
-    /// Follows orders and copies messages until it is told to end. Returns the originals that are
-    /// to be acknowledged.
+    /// Follows orders and copies messages until it is told to end. Returns, for each queue, the
+    /// copied messages that are to be acknowledged at the old broker.
     async fn serve(
         &mut self,
         orders_rx: &mut mpsc::UnboundedReceiver<Order>,
@@ -387,7 +406,8 @@ impl Task {
         self.report(index);
     }
 
-    /// Starts a consumer. What an earlier one holds stays with the channel.
+    /// Starts a consumer on the queue with this index, and cancels the previous one. The messages
+    /// that the previous one got stay unacknowledged on the channel.
     fn consume(&mut self, index: usize) {
         let queue = &mut self.queues[index];
         queue.consumers += 1;
@@ -414,10 +434,13 @@ impl Task {
         ));
     }
 
-    /// Acknowledges the `originals` of each queue with their spares, if they are what it holds.
+    /// Acknowledges the copied messages (`originals`) of each queue at the old broker, if they are
+    /// the ones that the task has taken. Copies of them that the task has published back are
+    /// acknowledged too.
     ///
-    /// One acknowledgement covers all, because a channel that closes drops the last of many for a
-    /// quorum queue. So the other messages with lower tags are given back first.
+    /// One acknowledgement with `multiple` covers all, because a channel that closes drops the last
+    /// of many single ones for a quorum queue. So the other messages with lower tags are given back
+    /// first.
     fn acknowledge(&mut self, originals: BTreeMap<String, Copied>) {
         let mut last_tag = 0;
         let mut other_tags = Vec::new();
@@ -468,7 +491,8 @@ impl Task {
         }
     }
 
-    /// The index of the queue of a delivery to the consumer with this tag, or of the next get.
+    /// The index of the queue that the consumer with this tag reads or, for a tag of another form,
+    /// that of the oldest unanswered `basic.get`.
     fn queue_of(&self, consumer_tag: &str) -> Option<usize> {
         let index = match consumer_tag.split_once('-') {
             Some((number, _)) => number.parse().ok()?,
@@ -521,7 +545,8 @@ impl Task {
         Ok(())
     }
 
-    /// Records that each queue was quiet from its last change until the question was sent.
+    /// Handles the answer to the round trip: records for each queue that the old broker sent
+    /// nothing between the queue's last message or order and `sent_at`.
     fn end_round_trip(&mut self, sent_at: Instant) {
         self.round_trip = RoundTrip::Due(Instant::now() + ROUND_PAUSE);
         for index in 0..self.queues.len() {
@@ -534,7 +559,8 @@ impl Task {
         }
     }
 
-    /// Holds a message from a queue and, unless it is one of this task's spares, has it copied.
+    /// Records a delivery from the queue with this index, and queues it to be published here,
+    /// unless it is a copy that this task has published back to the old broker.
     fn on_message(&mut self, index: usize, event: Event) -> Result<()> {
         let mut message = match event {
             Event::Delivered(message) => message,
@@ -577,12 +603,15 @@ impl Task {
         Ok(())
     }
 
-    /// Records a message of a queue that is no stream, and makes a spare if it needs one.
+    /// Records a message that stays unacknowledged at the old broker, and adds its hash to its
+    /// queue's running sum. If the message has reached its delivery limit, publishes a fresh copy
+    /// back.
     fn hold_original(&mut self, index: usize, message: &Message) -> Result<()> {
         let queue = &mut self.queues[index];
         let previous_mark = queue.held.last().map_or(0, |original| original.mark);
         let mut mark = previous_mark.wrapping_add(message.fingerprint()?);
-        // An original that was copied before comes again as redelivered. No other may pass for it.
+        // A message that was copied before comes again as redelivered. Any other gets a different
+        // hash, so that it cannot be mistaken for a copied one.
         if self.destination.is_none() && !message.is_repeat {
             mark = mark.wrapping_add(1);
         }
@@ -613,8 +642,9 @@ impl Task {
         }
     }
 
-    /// Publishes a spare of a message that the source would drop if it came back once more: a copy
-    /// as good as new, which is held and acknowledged like the original.
+    /// Publishes a fresh copy of a message back to its queue at the old broker, which would drop
+    /// the original if it were given back once more. The copy is taken and acknowledged like the
+    /// original.
     fn make_spare(&mut self, index: usize, mut message: Message) -> Result<()> {
         message.edit_headers(|headers| headers.insert(SPARE, self.driver_id))?;
         // Only its own user may publish a message with a `user_id`.
@@ -709,7 +739,7 @@ impl Task {
         Error::new(reason).with_label(&label)
     }
 
-    /// Shows a queue's progress to the [`Copier`].
+    /// Writes a queue's progress to the state that the [`Copier`] reads.
     fn report(&self, index: usize) {
         let Queue {
             take,

@@ -1,8 +1,14 @@
-//! Decides the next steps of a vhost's migration, from its record and a survey of both brokers.
+//! The *driver* decides the next steps of a vhost's migration, from the migration's stored *record*
+//! and a *survey*, a listing of what both brokers have at the moment.
 //!
 //! A new driver can take over at any step: it undoes a switch that is not committed, and completes
 //! one that is. Two may run at once: the metadata refuse the changes of the one whose record is
 //! outdated.
+//!
+//! The *source* is the broker that the vhost moves from. The *switch* locks the clients out of it,
+//! copies the messages, and commits. The *copier* is the task that copies them. It leaves the
+//! *originals* unacknowledged at the source until the commit. An *account* is one queue's
+//! `QueueTransfer`: how its messages move, and how many have.
 
 use std::collections::BTreeMap;
 
@@ -11,40 +17,47 @@ use warren_machines::metadata::migration::{Copied, Migration, QueueTransfer, Sta
 
 use super::frames::CLOSE_STEP_MS;
 
-/// How long the source may take to obey a request that has timed out.
+/// How long the old broker may still take to carry out a request that has timed out.
 const SETTLE_MS: u64 = 1_000;
-/// A queue has delivered all that it will once it has delivered nothing for this time, in which the
-/// source has answered. That is only needed for a stream, and for a queue whose messages expire.
+/// A queue at the old broker counts as drained once it has delivered nothing for this time,
+/// although that broker has answered meanwhile. That is only needed for a stream, and for a queue
+/// whose messages expire.
 const QUIET_MS: u64 = 500;
-/// The source's statistics are up to 5 s late.
+/// How long to wait for the old broker's statistics to catch up. They are up to 5 s late.
 const LATE_MS: u64 = 6_000;
-/// How long the vhost's own shovels have to subscribe before clients publish.
+/// How long the migrated vhost's shovels get to subscribe to their exchanges, before clients are
+/// let in and publish.
 const START_MS: u64 = 1_000;
-/// After this time, a driver no longer waits for the originals that an earlier one held, nor for a
-/// bridge's copy to run.
+/// After this time in the stage `Releasing`, the migration stops waiting: for the copied messages
+/// to be delivered again so that they can be acknowledged, and for the old broker's shovels and
+/// links to run here.
 const RELEASE_MS_MAX: u64 = 60_000;
-/// A reason names no more queues than this.
+/// An explanation for operators lists at most this many queues.
 const NAMES_MAX: usize = 5;
 
-/// What was seen of a vhost. The connections were listed before the messages were counted.
+/// A listing of a migrating vhost's permissions, connections, bridges and queues at the old broker
+/// (the source), and of the copying's progress. The connections were listed before the messages
+/// were counted.
 #[derive(Clone, Debug, Default)]
 pub struct Survey {
-    /// The permissions at the source, but for those of the migration's administrator.
+    /// The permissions at the source, except those of the migration's administrator.
     pub permissions: Vec<SetPermissions>,
     /// The names of the clients' connections to the source.
     pub clients: Vec<String>,
     /// The names of the connections to the source that may be this cluster's own. One of them has
-    /// made this survey.
+    /// counted the messages for this listing.
     pub own: Vec<String>,
     /// The source's shovels and federation upstreams.
     pub bridges: Vec<SourceBridge>,
-    /// Whether the copy here of one of the source's bridges has not made its first attempt.
+    /// Whether one of the source's bridges has a copy in this cluster that has not made its first
+    /// attempt to connect.
     pub has_starting_bridge: bool,
     /// The source's delayed exchanges that may have messages.
     pub delayed: Vec<String>,
-    /// What this driver's copier had before the messages were counted, and after that.
+    /// The progress of this driver's copying task, before the messages were counted and after that;
+    /// `None` without such a task.
     pub holding: Option<[Holding; 2]>,
-    /// The source's queues by name, but for the exclusive ones.
+    /// The source's queues by name, except the exclusive ones.
     pub queues: BTreeMap<String, QueueSurvey>,
 }
 
@@ -53,66 +66,68 @@ pub struct Survey {
 pub struct SourceBridge {
     pub component: String,
     pub name: String,
-    /// Whether removing it misses nothing: its messages wait in a queue that stays, or its copy
-    /// here runs.
+    /// Whether the bridge can be removed at the old broker without missing messages: its messages
+    /// wait in a queue that stays, or its copy in this cluster runs.
     pub is_replaced: bool,
 }
 
-/// What a survey has found out about one of the source's queues.
+/// The state of one queue at the broker that a vhost moves from, and of its counterpart here.
 #[derive(Clone, Debug, Default)]
 pub struct QueueSurvey {
-    /// How a copier would take from the queue, and how many messages it could get now. For a
-    /// stream, that number is late.
+    /// The order with which the queue's messages would be copied, including how many are ready now.
+    /// For a stream, that number lags behind.
     pub take: Take,
-    /// All its messages by the source's statistics, which are late, but include unacknowledged and
-    /// delayed ones.
+    /// The number of all its messages by the old broker's statistics. Those lag behind, but include
+    /// unacknowledged and delayed messages.
     pub total: u64,
     pub is_down: bool,
     pub consumers: u64,
-    /// The messages that the queue here has taken from copiers; 0 if it does not answer.
+    /// The number of copied messages that the queue here has accepted; 0 if it does not answer.
     pub moved: u64,
 }
 
-/// An order for a copier to take the messages of one queue.
+/// An order for the copying task to take the messages of one queue from the old broker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Take {
     pub queue: String,
     /// The number of the queue's ready messages.
     pub ready: u64,
     pub is_stream: bool,
-    /// The queue would go with a consumer, so only the `ready` messages are taken, with
-    /// `basic.get`.
+    /// Whether the queue is auto-delete. It would be deleted when a consumer ends, so only the
+    /// `ready` messages are taken, with `basic.get`.
     pub is_auto_delete: bool,
     pub delivery_limit: Option<u64>,
 }
 
-/// The messages that a copier holds, by queue.
+/// The progress of the task that copies messages from the old broker, by queue.
 #[derive(Clone, Debug, Default)]
 pub struct Holding {
     pub queues: BTreeMap<String, Copying>,
-    /// Why the copier has ended, and given everything back.
+    /// Why the copying task has failed. It has then given all messages back.
     pub failure: Option<String>,
 }
 
-/// A copier's progress with one queue.
+/// The progress of copying one queue's messages from the old broker.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Copying {
     /// The number of messages that the source has delivered.
     pub received: u64,
     /// The received messages that the queue here has confirmed.
     pub confirmed: Copied,
-    /// How many of the queue's consumers may be the copier's.
+    /// How many of the queue's consumers may be those of the copying task.
     pub consumers: u64,
-    /// For how long the source has had nothing on its way.
+    /// For how long the old broker has certainly sent no message of this queue.
     pub quiet_ms: u64,
 }
 
-/// What a driver asks its shell to do. Steps are performed in their order, until one fails.
+/// What the migration driver asks its caller to do. Steps are carried out in their order, until one
+/// fails.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Stores this record in the metadata.
+    /// Stores this state of the migration in the metadata.
     Store(Box<Migration>),
-    /// Copies the definitions, and then stores this record.
+    /// Copies the vhost's definitions from the old broker, and then stores this state of the
+    /// migration.
     Copy(Box<Migration>),
     /// Takes these permissions away at the source, or puts them back. [`Driver::amend`] follows,
     /// even after a failure.
@@ -122,40 +137,46 @@ pub enum Step {
     },
     /// Closes the source's connections with these names.
     Close(Vec<String>),
-    /// Gives orders to the copier, which starts if there is none and the record is still current.
-    /// Only in the stage `Moving` does it copy.
+    /// Orders the copying task to take these queues' messages. The task is started if there is none
+    /// and the migration's record is still current. It only copies them in the stage `Moving`, and
+    /// otherwise takes them to acknowledge them.
     Take(Vec<Take>),
-    /// Has the copier acknowledge these originals as far as it holds them, and ends it.
+    /// Has the copying task acknowledge these copied messages at the old broker, as far as it has
+    /// them, and ends the task.
     Acknowledge(Vec<(String, Copied)>),
-    /// Deletes the vhost's messages here, and then stores this record.
+    /// Deletes the vhost's messages here, and then stores this state of the migration.
     Clear(Box<Migration>),
-    /// Sets the shovels that this record [needs](needs_shovel), and then stores it.
+    /// Creates the shovels for the queues that [need one](needs_shovel), and then stores this state
+    /// of the migration.
     Follow(Box<Migration>),
     /// Deletes this bridge at the source.
     Remove(SourceBridge),
 }
 
-/// Drives one stage of one attempt to switch.
+/// Decides the steps of a vhost's migration. Its state covers one stage of one attempt to switch
+/// the clients over to this cluster.
 #[derive(Debug, Default)]
 pub struct Driver {
-    /// Random, and not 0.
+    /// Identifies this driver in the migration's record. Random, and not 0.
     pub id: u64,
     stage: StageKey,
     /// When the driver first saw the stage.
     entered_ms: u64,
     /// Whether connections were closed in this stage, since the last failure.
     has_closed: bool,
-    /// Whether the originals were taken again in this stage, since the last failure.
+    /// Whether the copied messages were taken from the old broker again in this stage, since the
+    /// last failure.
     has_taken: bool,
-    /// Whether any survey or step has failed in this stage.
+    /// Whether any step, or any listing of the brokers' state, has failed in this stage.
     has_failed: bool,
     /// Since when nothing has kept the stage from ending.
     quiet_since_ms: Option<u64>,
-    /// The record's accounts, with the metrics of the latest survey.
+    /// For each queue: how its messages move and how many have, as stored in the migration's
+    /// record, with the latest counts.
     pub accounts: BTreeMap<String, QueueTransfer>,
     /// What keeps the stage from ending, in words.
     pub obstacles: Vec<String>,
-    /// Why the latest survey or step has failed; empty if it has not.
+    /// Why the latest step, or listing of the brokers' state, has failed; empty if it has not.
     pub failure: String,
 }
 
@@ -176,7 +197,8 @@ struct Originals<'a> {
 }
 
 impl Survey {
-    /// The copier's progress with a queue, before the messages were counted and after that.
+    /// The progress of copying a queue, before the old broker's messages were counted and after
+    /// that.
     fn copying(&self, queue: &str) -> Option<[Copying; 2]> {
         let [before, after] = self.holding.as_ref()?;
         Some([*before.queues.get(queue)?, *after.queues.get(queue)?])
@@ -190,7 +212,8 @@ impl QueueSurvey {
     }
 }
 
-/// Whether a shovel has to move messages of this queue after the switch.
+/// Whether a shovel has to move messages of this queue from the old broker after the clients have
+/// switched over.
 pub fn needs_shovel(account: &QueueTransfer) -> bool {
     account.way.is_collected() || account.left > 0
 }
@@ -203,13 +226,13 @@ impl Driver {
         }
     }
 
-    /// Whether a record in this stage needs a driver.
+    /// Whether a migration in this stage has steps to take, and so needs a driver.
     pub fn is_needed(stage: Stage) -> bool {
         !matches!(stage, Stage::Relaying | Stage::Aborted | Stage::Done)
     }
 
-    /// Whether a copier that was started for the attempt that began at this time may go on holding
-    /// its messages.
+    /// Whether a copying task may keep its messages unacknowledged at the old broker. `began_ms`
+    /// identifies the attempt to switch for which the task was started.
     pub fn may_hold(record: &Migration, began_ms: u64) -> bool {
         let is_needed = matches!(
             record.stage,
@@ -218,8 +241,9 @@ impl Driver {
         is_needed && record.switch.began_ms == began_ms && !record.switch.is_released
     }
 
-    /// Prepares for a survey, and starts afresh if the record is in a new stage. Returns when
-    /// [`Driver::on_deadline`] is due, whether or not the survey has ended by then.
+    /// Starts one cycle of listing both brokers' state and deciding. Resets the driver if the
+    /// migration is in a new stage. Returns when [`Driver::on_deadline`] is due, whether or not the
+    /// listing has ended by then.
     pub fn begin(&mut self, record: &Migration, now_ms: u64) -> Option<u64> {
         let switch = &record.switch;
         let stage = StageKey {
@@ -274,7 +298,8 @@ impl Driver {
         )
     }
 
-    /// Records that a survey or a step has failed, so that the stage's steps are repeated.
+    /// Records that a step, or a listing of the brokers' state, has failed, so that the stage's
+    /// steps are repeated.
     pub fn on_failure(&mut self, reason: String) {
         self.failure = reason;
         self.quiet_since_ms = None;
@@ -283,8 +308,9 @@ impl Driver {
         self.has_failed = true;
     }
 
-    /// Returns the step that undoes a [`Step::SetAccess`], if that does not suit the `record` as it
-    /// is afterwards. The source knows no revisions, so it also obeys a driver that was frozen.
+    /// Returns the step that undoes a [`Step::SetAccess`], if that change of permissions
+    /// contradicts the migration's `record` as it is afterwards. That can happen because the old
+    /// broker also obeys a driver that was frozen, and is outdated.
     pub fn amend(step: &Step, record: &Migration) -> Option<Step> {
         let Step::SetAccess {
             permissions,
@@ -303,7 +329,8 @@ impl Driver {
         set_access(permissions.clone(), must_lock)
     }
 
-    /// Decides the next steps, from the migration's record and the latest survey.
+    /// Decides the next steps, from the migration's stored record and the latest listing of both
+    /// brokers' state.
     pub fn decide(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> Vec<Step> {
         if matches!(record.stage, Stage::Locking | Stage::Moving)
             && let Some(reason) = reason_to_undo(record, survey)
@@ -323,7 +350,7 @@ impl Driver {
         }
     }
 
-    /// Locks the clients out of the source, one step for each survey: saves their permissions,
+    /// Locks the clients out of the old broker, one step in each call: saves their permissions,
     /// takes them away, closes their connections, and then begins the stage `Moving`.
     fn lock(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> Vec<Step> {
         let mut next = record.clone();
@@ -336,8 +363,8 @@ impl Driver {
             return vec![Step::Store(next.into())];
         }
 
-        // Relayed clients get their last confirms first. The lock would close their channels with
-        // an error.
+        // Relayed clients get time for their last confirms first. Taking the permissions away would
+        // close their channels with an error.
         let has_clients = !survey.clients.is_empty() || survey.own.len() > 1;
         if has_clients && now_ms < self.entered_ms + CLOSE_STEP_MS {
             return Vec::new();
@@ -359,9 +386,9 @@ impl Driver {
         vec![Step::Copy(next.into())]
     }
 
-    /// Has the copier take what the source has, and commits once two surveys in a row have found
-    /// all of it here. The second one finds the dead letters that were between two queues during
-    /// the first.
+    /// Has the old broker's messages copied, and commits the switch once two checks in a row have
+    /// found all of them here. The second check finds the dead letters that were between two queues
+    /// during the first.
     fn copy(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> Vec<Step> {
         let mut takes = Vec::new();
         let mut obstacles = Vec::new();
@@ -378,7 +405,7 @@ impl Driver {
         obstacles.truncate(NAMES_MAX);
         self.obstacles = obstacles;
 
-        // Any time greater than 0 requires a second survey.
+        // A duration of 1 ms, like any above 0, requires a second check that finds no obstacle.
         let may_commit = self.track_quiet(has_all, 1, now_ms);
         if !may_commit {
             return if takes.is_empty() {
@@ -397,8 +424,9 @@ impl Driver {
         }
     }
 
-    /// Updates one queue's account. Appends to `takes` the order that the copier needs for it, and
-    /// to `obstacles` why it keeps the switch from being committed.
+    /// Updates the counts of one queue's found and moved messages. Appends to `takes` the order
+    /// that the copying task needs for the queue, and to `obstacles` why the queue keeps the switch
+    /// from being committed.
     fn copy_queue(
         &mut self,
         name: &str,
@@ -463,7 +491,8 @@ impl Driver {
         }
     }
 
-    /// Undoes a switch: puts the permissions back at the source, and deletes what was copied here.
+    /// Undoes an attempt to switch over: puts the permissions back at the old broker, and deletes
+    /// what was copied here.
     fn unlock(
         &mut self,
         record: &Migration,
@@ -472,7 +501,8 @@ impl Driver {
         now_ms: u64,
     ) -> Vec<Step> {
         let mut steps = Vec::new();
-        // A frozen copier still holds its messages, which clients should get first.
+        // A frozen copying task still holds messages unacknowledged, which clients should get
+        // first. So its connection is closed.
         if !survey.own.is_empty() && !self.has_closed {
             self.has_closed = true;
             steps.push(Step::Close(survey.own.clone()));
@@ -506,8 +536,8 @@ impl Driver {
         steps
     }
 
-    /// Acknowledges the originals. If their copier has ended, a new one takes them again, and knows
-    /// them by their hashes.
+    /// After the commit, acknowledges the copied messages at the old broker. If the task that
+    /// copied them has ended, a new one takes them again, and recognizes them by their hashes.
     fn release(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> Vec<Step> {
         let originals = originals(record, survey);
         let is_late = now_ms >= self.entered_ms + RELEASE_MS_MAX;
@@ -526,7 +556,8 @@ impl Driver {
                     return Vec::new();
                 }
             }
-            // Each attempt may count as a delivery, also of messages that are no originals.
+            // The messages are taken again only once: each time may count as a delivery, also of
+            // messages that were not copied.
             None if originals.is_empty() || self.has_taken => {}
             None if !self.has_closed => {
                 self.has_closed = true;
@@ -538,7 +569,8 @@ impl Driver {
                     .filter(|originals| originals.queue.take.ready >= originals.moved.count)
                     .map(|originals| originals.queue.take.clone())
                     .collect();
-                // The earlier copier may also have acknowledged those that are not back.
+                // Some queues have fewer ready messages than were copied. The earlier task may have
+                // acknowledged them, so they are awaited only for a while.
                 if takes.len() < originals.len() {
                     let are_all_up = originals.iter().all(|originals| !originals.queue.is_down);
                     let has_waited = self.track_quiet(are_all_up, LATE_MS, now_ms);
@@ -564,7 +596,8 @@ impl Driver {
         ]
     }
 
-    /// Removes the source's bridges, and leaves to shovels whatever is in its queues after that.
+    /// Finishes the migration: removes the old broker's shovels and links, and sets up shovels here
+    /// for the messages that are still in its queues after that.
     fn hand_over(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> Vec<Step> {
         let mut steps = Vec::new();
         if let Some(lock) = set_access(survey.permissions.clone(), true) {
@@ -573,7 +606,7 @@ impl Driver {
         if !survey.clients.is_empty() {
             steps.push(Step::Close(survey.clients.clone()));
         }
-        // A frozen copier would hide the messages that it holds.
+        // A frozen copying task would hide the messages that it holds unacknowledged.
         if survey.own.len() > 1 && !self.has_closed {
             self.has_closed = true;
             steps.push(Step::Close(survey.own.clone()));
@@ -606,7 +639,8 @@ impl Driver {
         steps
     }
 
-    /// The record in the stage `Done`, with what each queue has left at the source for a shovel.
+    /// The migration's record in the stage `Done`, with the number of messages that each queue has
+    /// left at the old broker for a shovel.
     fn final_record(&self, record: &Migration, survey: &Survey) -> Migration {
         let mut next = record.at(Stage::Done);
         next.switch.failure = self.obstacles.join("; ");
@@ -632,7 +666,8 @@ impl Driver {
         next
     }
 
-    /// Records whether this survey is quiet. Returns whether all surveys of the last `for_ms` were.
+    /// Records whether the condition for ending the stage (`is_quiet`) holds now. Returns whether
+    /// it has held at every call for at least `for_ms`.
     fn track_quiet(&mut self, is_quiet: bool, for_ms: u64, now_ms: u64) -> bool {
         if !is_quiet {
             self.quiet_since_ms = None;
@@ -643,7 +678,8 @@ impl Driver {
     }
 }
 
-/// The copied messages of each queue that the source still has. Streams keep their messages.
+/// The copied messages that have to be acknowledged at the old broker, for each queue that still
+/// exists there. Streams are left out, because they keep their messages.
 fn originals<'a>(record: &'a Migration, survey: &'a Survey) -> Vec<Originals<'a>> {
     let mut originals = Vec::new();
     for (name, account) in &record.switch.queues {
@@ -686,7 +722,7 @@ fn reason_to_undo(record: &Migration, survey: &Survey) -> Option<String> {
     })
 }
 
-/// The step that begins to undo a switch.
+/// The step that begins to undo an attempt to switch the clients over, for this reason.
 fn undo(record: &Migration, reason: &str) -> Step {
     let mut next = record.at(Stage::Unlocking { is_aborted: false });
     next.switch.failure = format!("the switch was undone: {reason}");

@@ -1,5 +1,5 @@
-//! Passes frames between a relayed client and the source, and closes both so that as little as
-//! possible is lost or repeated.
+//! Passes frames between a client and the broker that its vhost is moving from (the *source*), and
+//! closes both connections (the *ends*) so that as little as possible is lost or repeated.
 //!
 //! The frames of the end that is closed first are passed on until it answers. That is the client if
 //! it publishes without confirms, so that all its messages arrive. Otherwise it is the source, once
@@ -12,7 +12,8 @@ use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::method::peek_id;
 use warren_codec::amqp091::{Fault, Method, ReplyCode, put_method};
 
-/// The longest wait for the confirms, and for each end's answer to its close.
+/// When a relayed connection is closed: the longest wait for the outstanding confirms, and for each
+/// side's answer to `connection.close`.
 pub(super) const CLOSE_STEP_MS: u64 = 1_000;
 
 // The class and method ids of the methods that matter here.
@@ -27,7 +28,7 @@ const TX_SELECT: (u16, u16) = (90, 10);
 const COMMIT: (u16, u16) = (90, 20);
 const COMMIT_OK: (u16, u16) = (90, 21);
 
-/// One of the two connections of a relay.
+/// One of the two connections of a relay: to the client, or to the old broker of its vhost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     Client,
@@ -48,7 +49,8 @@ pub(super) enum Phase {
     Closed,
 }
 
-/// The core of a relay: passes frames on, and follows which publishes are unconfirmed.
+/// The state of one relayed connection, without IO: passes frames between the client and the old
+/// broker, and tracks which publishes are unconfirmed.
 #[derive(Default)]
 pub(super) struct Frames {
     pub(super) phase: Phase,
@@ -61,9 +63,9 @@ pub(super) struct Frames {
     unfinished: Option<UnfinishedPublish>,
     /// Whether the client has published with neither confirms nor a transaction.
     publishes_blindly: bool,
-    /// One end has closed the connection by itself.
+    /// Whether the client or the old broker has sent `connection.close` by itself.
     has_close: bool,
-    /// What the ends are told about why they are closed.
+    /// The reason in the `connection.close` that the relay sends to both sides.
     reason: String,
 }
 
@@ -100,7 +102,7 @@ impl End {
 }
 
 impl Frames {
-    /// Takes the whole frames that `from` has sent.
+    /// Decodes the complete frames that `from` has sent, and passes them on to the other side.
     pub(super) fn receive(&mut self, from: End, input: &mut BytesMut, frame_max: u32) {
         loop {
             match frame::decode(input, frame_max) {
@@ -197,7 +199,8 @@ impl Frames {
         }
     }
 
-    /// Begins to close both ends. The client is told the reason.
+    /// Begins to close the connections to the client and to the old broker. The client is told the
+    /// reason.
     pub(super) fn stop(&mut self, reason: String) {
         if self.phase == Phase::Open {
             self.phase = Phase::Confirming;

@@ -1,5 +1,5 @@
-//! Counts the messages of the source's queues by passive declarations, which are exact where its
-//! HTTP API is late.
+//! Counts the messages in the queues of the broker that a vhost moves from (the *source*). It uses
+//! passive declarations, whose counts are exact, while those of that broker's HTTP API lag behind.
 
 use warren_client::methods::declaration;
 use warren_client::{self as client, Connection};
@@ -11,11 +11,11 @@ use crate::port::{Error, Result};
 /// a socket.
 const WINDOW: usize = 128;
 
-/// A connection of the source's administrator. It sends no heartbeats, so the source closes it
-/// unless it is used.
+/// An administrator's connection to the broker that a vhost moves from, for counting messages. It
+/// sends no heartbeats, so that broker closes it unless it is used.
 pub struct Probe(pub Connection);
 
-/// What the source says about a queue.
+/// What the broker that a vhost moves from says about one of its queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Counted {
     Up { ready: u64, consumers: u64 },

@@ -1,5 +1,5 @@
-//! Relays clients to the source of their vhost: logs in as the client, and then does the IO for
-//! [`Frames`].
+//! Relays clients to the broker that their vhost is moving from (the *source*): logs in there as
+//! the client, and then does the IO for [`Frames`].
 
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -26,17 +26,18 @@ use crate::options::FRAME_MAX;
 use crate::port::Error;
 use crate::remote::dial_as;
 
-/// An end is not read while this many bytes wait for the other.
+/// The client or the old broker is not read while this many bytes wait to be written to the other.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 /// The least room for a read. Buffers grow with the frames that they get.
 const READ_BYTES: usize = 4 << 10;
-/// How long an end may take to read the rest of its output.
+/// How long the side of a relay that is closed last may take to read the rest of its output.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// The pause between the attempts for a client whose permission is being put back.
+/// How long a client waits after a failed login at the old broker, while an undone switch puts the
+/// permissions back there.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// The relayed connections of a node. Clones share them.
+/// A node's connections that are relayed to the old brokers of migrating vhosts. Clones share them.
 #[derive(Clone)]
 pub struct Relays {
     view: View,
@@ -262,8 +263,8 @@ async fn run(
                 (reader, writer) = tokio::io::split(Box::new(tokio::io::empty()) as _);
             }
         }
-        // The end that is left reads the end of its input. Closing its socket could discard what it
-        // has not read.
+        // The side that is left gets a shutdown, and so reads the end of its input. Closing its
+        // socket could discard what it has not read.
         match phase {
             Phase::Closed => return,
             Phase::ClosingLast(End::Client) if !has_source && to_client.is_empty() => {

@@ -1,4 +1,4 @@
-//! Translates between a pump and a session of this node.
+//! Translates between a bridge's commands and events, and a session of this node.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use warren_session::session::{Answer, Confirm, Refusal, Request, Tags};
 
 use super::{Command, Consumer, Event, Message};
 
-/// What a local end keeps beside its session. The methods are those of [`Port`](super::Port).
+/// What a bridge's source or destination in this cluster keeps beside its session. The methods are
+/// those of [`Port`](super::Port).
 #[derive(Default)]
 pub struct Local {
     /// The queue that is consumed.
@@ -21,8 +22,8 @@ pub struct Local {
 }
 
 impl Local {
-    /// Takes the session's next event. Returns and misses come before the confirms that follow
-    /// them.
+    /// Takes the session's next event. The notice that a message was returned, or that a queue has
+    /// not taken it, comes before that message's confirm.
     pub fn next_event(&mut self, state: &mut State) -> Option<Event> {
         if state.take_unrouted() {
             return Some(Event::Returned);
@@ -56,7 +57,7 @@ impl Local {
         }
     }
 
-    /// Passes a pump's command to the session.
+    /// Passes a bridge's command to the session.
     ///
     /// # Errors
     /// If the session refuses the command at once.

@@ -1,4 +1,5 @@
-//! A pump's position in its source stream.
+//! A shovel's position in its source stream. A *landmark* is a message's offset and hash, by which
+//! the shovel recognizes the stream. The *pump* is the part that moves the messages.
 //!
 //! A stream that is deleted and declared again counts its offsets from 0. A local stream then has
 //! another group id, but AMQP does not tell one remote stream from another of the same name. So the
@@ -26,24 +27,26 @@ use crate::port::{Consumer, Message, Result};
 pub(super) struct Cursor {
     is_remote: bool,
     phase: Phase,
-    /// The stream's first message, when a pump last looked.
+    /// The offset and hash of the stream's first message, when the shovel last read it.
     first: Option<Landmark>,
-    /// Whether this pump still has to look at the first message.
+    /// Whether the stream's first message has yet to be read and compared since the last connect.
     is_first_unchecked: bool,
-    /// The position of each delivery from the oldest one that is not done, with its delivery tag.
+    /// The delivery tag and the position of each delivery, from the oldest one that the destination
+    /// has not confirmed.
     unfinished: VecDeque<(u64, Position)>,
-    /// The position behind the last delivery. `None` while the shovel's arguments say where to
+    /// The position after the last delivery. `None` while the shovel's arguments say where to
     /// start.
     next: Option<Position>,
     /// Set when the cursor goes back to offset 0. The pump clears it.
     pub(super) has_rewound: bool,
 }
 
-/// A place from which a stream can be read on.
+/// An offset from which reading a stream can continue.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
     offset: u64,
-    /// In a remote stream: the message at `offset` or the one before it, if either is known.
+    /// In a remote stream: the offset and hash of the message at `offset` or of the one before it,
+    /// if either is known.
     landmark: Option<Landmark>,
 }
 
@@ -55,11 +58,14 @@ pub(super) enum Verdict {
     Forward(Option<Position>),
 }
 
-/// What the present consumer is for.
+/// What the present consumer of the stream is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
+    /// The consumer reads the stream's first message, to compare it with the remembered one.
     AwaitsFirst,
+    /// The consumer has to deliver this message first, or else the stream counts as a new one.
     AwaitsLandmark(Landmark),
+    /// The consumer's deliveries are forwarded.
     Reading,
     /// The consumer reads at the wrong place, and has to be replaced.
     Misplaced,
@@ -83,8 +89,8 @@ impl Cursor {
         }
     }
 
-    /// Sets where a new consumer starts. The source must have confirmed the end of the previous
-    /// one.
+    /// Sets the offset at which a new consumer of the stream starts. The source must have confirmed
+    /// the end of the previous consumer.
     pub(super) fn place(&mut self, consumer: &mut Consumer) {
         if self.must_check_first() {
             self.phase = Phase::AwaitsFirst;
@@ -127,7 +133,8 @@ impl Cursor {
         matches!(self.phase, Phase::AwaitsFirst | Phase::Misplaced)
     }
 
-    /// The offset of the landmark that the source has been asked for, and has not delivered yet.
+    /// The offset of the remembered message that the source has been asked to deliver again, if it
+    /// has not done so yet.
     pub(super) fn awaited_offset(&self) -> Option<u64> {
         match self.phase {
             Phase::AwaitsLandmark(landmark) => Some(landmark.offset),
@@ -135,7 +142,9 @@ impl Cursor {
         }
     }
 
-    /// Judges a delivery before the bridge edits it.
+    /// Decides whether a delivery from the stream is forwarded or skipped, and goes back to offset
+    /// 0 if it shows that the stream is a new one. Must be called before the bridge edits the
+    /// message.
     ///
     /// # Errors
     /// If the message's properties cannot be decoded.
@@ -159,8 +168,9 @@ impl Cursor {
         match self.phase {
             Phase::AwaitsFirst => self.check_first(found),
             Phase::AwaitsLandmark(expected) if found == expected => self.phase = Phase::Reading,
-            // If only the retention has removed the landmark, offset 0 now stands for the first
-            // unread message.
+            // Another message has come than the remembered one. If the stream is the same, and the
+            // retention has removed that message, reading from offset 0 begins at the first unread
+            // message, so nothing is repeated.
             Phase::AwaitsLandmark(_) => self.rewind(),
             // Without a landmark, an offset that goes back is the only sign of a new stream.
             Phase::Reading if was_taken => self.rewind(),
@@ -222,14 +232,15 @@ impl Cursor {
         self.unfinished.drain(..finished);
     }
 
-    /// Whether the checkpoint lacks more than recent progress: where the shovel has started, or
-    /// which stream it reads.
+    /// Whether the checkpoint has to be updated at once, because it lacks the offset at which the
+    /// shovel has started, or the first message by which the stream is recognized.
     pub(super) fn has_news_for(&self, checkpoint: &Checkpoint) -> bool {
         let lacks_start = checkpoint.offset.is_none() && self.next.is_some();
         lacks_start || checkpoint.landmarks.first != self.first
     }
 
-    /// Writes where the next pump has to go on.
+    /// Writes into the checkpoint where the shovel has to resume: at the oldest unconfirmed
+    /// delivery, or else after the last one.
     pub(super) fn save(&self, checkpoint: &mut Checkpoint) {
         let oldest_unfinished = self.unfinished.front().map(|(_, position)| *position);
         let position = oldest_unfinished.or(self.next);

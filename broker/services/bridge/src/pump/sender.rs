@@ -1,9 +1,9 @@
-//! The half of a pump that faces the destination: publishes messages until all their queues have
-//! them.
+//! The half of a pump (which moves a bridge's messages) that faces the destination: publishes each
+//! message until all its queues have it.
 //!
-//! A refused message waits in the *lane* of the queue that has refused it, and is sent again to
-//! that queue alone. Later messages for that queue join the lane, and go to their other queues at
-//! once.
+//! A refused message waits in the *lane*, or retry list, of the queue that has refused it, and is
+//! sent again to that queue alone. Later messages for that queue join the lane, and go to their
+//! other queues at once.
 //!
 //! A *flight* is one publish of a message, until the destination has confirmed or refused it. A
 //! message is *done* when it has no flight and waits in no lane.
@@ -18,37 +18,45 @@ use warren_session::session::NackCause;
 
 use crate::port::{Event, Message, Port, Result};
 
-/// The limit for messages that were published and are not done, whatever the prefetch limit is.
+/// The most bytes of messages that were published and that not all their queues have confirmed,
+/// whatever the prefetch limit is.
 const STARTED_BYTES_MAX: usize = 16 << 20;
-/// The limit for messages that wait for their first publish. Further ones stay in the source's
+/// The most bytes of messages that wait for their first publish. Further ones stay in the source's
 /// buffers.
 const WAITING_BYTES_MAX: usize = 1 << 20;
-/// The pause after a refusal.
+/// The pause before a refused message is published again.
 const PAUSE_MS: u64 = 250;
-/// Another broker does not say which queue has refused, so each attempt may repeat a message for
-/// the others. The pause then doubles up to this.
+/// The longest pause before a refused message is published again to another broker's exchange. That
+/// broker does not say which queue has refused, so each retry may repeat the message for the other
+/// queues. The pause therefore doubles, up to this.
 const PAUSE_MS_MAX: u64 = 30_000;
-/// How often a message checks whether its lagging node has the metadata that it needs.
+/// How often the sender checks whether this node has caught up with the metadata that the next
+/// message needs for its routing.
 const LAG_POLL_MS: u64 = 50;
 
-/// A local queue's group id, or `None` for the whole destination.
+/// Identifies a list of messages to retry: a local queue's group id, or `None` for the whole
+/// destination.
 type LaneId = Option<GroupId>;
 
-/// Holds the messages that a pump has taken until they are done.
+/// Publishes a bridge's messages to its destination, and keeps and retries each until all its
+/// queues have confirmed it.
 #[derive(Default)]
 pub(super) struct Sender {
     /// The messages that wait for their first publish, oldest first.
     waiting: VecDeque<HeldMessage>,
     waiting_bytes: usize,
-    /// The messages that were published and are not done, by delivery tag.
+    /// The messages that were published, and that not all their queues have confirmed, by delivery
+    /// tag.
     started: BTreeMap<u64, HeldMessage>,
     started_bytes: usize,
     /// The unanswered publishes, by sequence number.
     flights: BTreeMap<u64, Flight>,
     /// The sequence number of the latest publish.
     last_sequence: u64,
+    /// The refused messages that wait for a retry, by the queue that has refused them.
     lanes: BTreeMap<LaneId, Lane>,
-    /// The delivery tags of the messages that are done. The pump takes them.
+    /// The delivery tags of the messages that all their queues have confirmed. The pump takes them
+    /// from here.
     pub(super) done: Vec<u64>,
     /// The number of messages that the destination's exchange has dropped. The pump resets it.
     pub(super) unroutable: u64,
@@ -61,21 +69,23 @@ pub(super) struct Sender {
 /// The limits up to which [`Sender::send`] publishes.
 #[derive(Clone, Copy)]
 pub(super) struct Limits {
-    /// For the unanswered publishes.
+    /// The most publishes that may be unanswered.
     pub(super) flights_max: u64,
-    /// For the messages that were published and are not done.
+    /// The most messages that may be published without being confirmed by all their queues.
     pub(super) started_max: u64,
 }
 
+/// A message that was taken from the source, and that not all its queues have confirmed.
 struct HeldMessage {
     message: Message,
-    /// The memory that it counts for.
+    /// The message's estimated memory, in bytes.
     bytes: usize,
     taken_ms: u64,
     /// The log index of the metadata that its routing needs: a binding may have been made just
     /// before it was published.
     required_index: u64,
-    /// The number of its flights and of the lanes that it waits in. At 0 the message is done.
+    /// The number of its unanswered publishes, plus that of the retry lists that it waits in. At 0,
+    /// all its queues have the message.
     references: u32,
 }
 
@@ -83,7 +93,7 @@ struct HeldMessage {
 struct Flight {
     /// The delivery tag of its message.
     tag: u64,
-    /// Set if this is not the first attempt.
+    /// For a retry: the list of refused messages that it was sent from. `None` for a first publish.
     retried_from: Option<LaneId>,
     /// Whether a queue has not taken the message.
     is_missed: bool,
@@ -101,9 +111,9 @@ enum PublishAnswer {
 struct Lane {
     /// The delivery tags of the waiting messages.
     tags: BTreeSet<u64>,
-    /// The number of unanswered publishes from this lane.
+    /// The number of unanswered retries from this list.
     flights: usize,
-    /// The limit for `flights`: one after a refusal, and one more for each confirm.
+    /// The most retries that may be unanswered: one after a refusal, and one more for each confirm.
     window: usize,
     /// The length of the latest pause; 0 after a confirm.
     pause_ms: u64,
@@ -137,7 +147,8 @@ impl Sender {
         self.send_waiting(destination, limits)
     }
 
-    /// Publishes messages from each lane whose pause has ended, as far as its window allows.
+    /// Publishes refused messages again, from each retry list whose pause has ended, as far as that
+    /// list's window allows.
     fn send_retries(
         &mut self,
         destination: &mut impl Port,
@@ -221,7 +232,7 @@ impl Sender {
         }
     }
 
-    /// Handles the destination's events.
+    /// Handles the destination's confirms, refusals and returns.
     pub(super) fn receive(&mut self, destination: &mut impl Port, now_ms: u64) {
         while let Some(event) = destination.next_event() {
             match event {
@@ -258,8 +269,8 @@ impl Sender {
         }
     }
 
-    /// Puts the message of the publish `sequence` into a lane, from which it is sent again after a
-    /// pause. Only a local destination tells the `cause`.
+    /// Puts the message of the publish `sequence` into a retry list, from which it is sent again
+    /// after a pause. Only a local destination tells the `cause` of a refusal.
     fn schedule_retry(&mut self, sequence: u64, cause: Option<NackCause>, now_ms: u64) {
         let Some(flight) = self.flights.get_mut(&sequence) else {
             return;
@@ -302,7 +313,8 @@ impl Sender {
         }
     }
 
-    /// Ends the flights with these sequence numbers, which the destination has answered.
+    /// Handles the destination's confirm or refusal of the publishes with these sequence numbers. A
+    /// refused message is scheduled for a retry.
     fn end_flights(&mut self, sequences: RangeInclusive<u64>, answer: PublishAnswer, now_ms: u64) {
         while let Some((&sequence, _)) = self.flights.range(sequences.clone()).next() {
             if answer == PublishAnswer::Refused {
@@ -320,7 +332,8 @@ impl Sender {
         }
     }
 
-    /// Counts that a flight of the message `tag` has ended. With its last reference, it is done.
+    /// Records that one publish of the message with the delivery tag `tag` was answered. If no
+    /// other publish or retry is pending, the message is finished, and can be acknowledged.
     fn release_reference(&mut self, tag: u64) {
         let held = self
             .started
@@ -353,22 +366,23 @@ impl Sender {
         Some(last_tag)
     }
 
-    /// The messages that are not done, oldest first.
+    /// The messages that not all their queues have confirmed, oldest first.
     fn messages(&self) -> impl DoubleEndedIterator<Item = &HeldMessage> {
         self.started.values().chain(&self.waiting)
     }
 
-    /// The delivery tag of the oldest message that is not done.
+    /// The delivery tag of the oldest message that not all its queues have confirmed.
     pub(super) fn oldest_tag(&self) -> Option<u64> {
         self.messages().next().map(|held| held.message.tag)
     }
 
-    /// When the oldest message that is not done was taken from the source.
+    /// When the oldest unconfirmed message was taken from the source.
     pub(super) fn oldest_taken_ms(&self) -> Option<u64> {
         self.messages().next().map(|held| held.taken_ms)
     }
 
-    /// The number of messages that are not done.
+    /// The number of messages that were taken from the source, and that not all their queues have
+    /// confirmed.
     pub(super) fn len(&self) -> usize {
         self.started.len() + self.waiting.len()
     }
@@ -378,7 +392,8 @@ impl Sender {
         self.waiting_bytes < WAITING_BYTES_MAX
     }
 
-    /// Whether the started messages take so much memory that no further one may start.
+    /// Whether the published but unconfirmed messages take so much memory that no new one may be
+    /// published.
     fn is_full(&self) -> bool {
         self.started_bytes >= STARTED_BYTES_MAX
     }
@@ -393,8 +408,9 @@ impl Sender {
         !self.lanes.is_empty()
     }
 
-    /// Whether more than `count` messages with tags above `after_tag` wait in the lanes of local
-    /// queues, while further messages could pass them.
+    /// Whether more than `count` messages with delivery tags above `after_tag` wait for a retry to
+    /// a local queue, while new messages could still go to other queues. The waiting ones use up
+    /// the consumer's prefetch limit.
     pub(super) fn is_crowded(&self, after_tag: u64, count: usize) -> bool {
         if !self.waiting.is_empty() || self.is_full() {
             return false;
@@ -404,7 +420,7 @@ impl Sender {
         parked_tags.nth(count).is_some()
     }
 
-    /// When a lane's pause ends next, or the metadata are to be checked again.
+    /// When the next pause before a retry ends, or the metadata are to be checked again.
     pub(super) fn next_wake_ms(&self, now_ms: u64) -> Option<u64> {
         let pause_ends = self
             .lanes

@@ -14,12 +14,13 @@ use warren_proto::tls::Settings;
 use crate::options::{FRAME_MAX, Options};
 use crate::port::{Error, Result};
 
-/// How long a tenant's peer has to greet: the name, TCP, TLS and AMQP take five round trips, of 300
-/// ms around the world, and a lost packet takes a second. No failure is reported sooner, or its
-/// time would tell an open port from a closed one.
+/// How long another broker has to send `connection.start` to the bridge of a user who is no
+/// administrator. DNS, TCP, TLS and AMQP take five round trips, of 300 ms around the world, and a
+/// lost packet takes a second. No failure is reported sooner, or its timing would tell an open port
+/// from a closed one.
 const TENANT_GREETING: Duration = Duration::from_secs(3);
 
-/// The owner of a bridge who is no administrator. Such a user must gain nothing from the node's
+/// A user who owns a bridge, and is no administrator. Such a user must gain nothing from the node's
 /// place in the network.
 #[derive(Clone, Copy)]
 pub(crate) struct Tenant<'a> {
@@ -29,8 +30,9 @@ pub(crate) struct Tenant<'a> {
 }
 
 impl Tenant<'_> {
-    /// Checks that the tenant's bridge may log in as `user` by a URI that leads to this machine. It
-    /// may not as a loopback user other than the tenant.
+    /// Checks that the bridge may log in as `user` by a URI that leads to this machine. It may not
+    /// log in as a user who is restricted to the loopback interface, unless that is the bridge's
+    /// own user.
     pub(crate) fn check_local_login(self, user: &str) -> Result<()> {
         // PLAIN ends the user at a NUL.
         let user = user.split('\0').next().unwrap_or_default();
@@ -102,8 +104,9 @@ pub(crate) async fn dial_as(uri: &Uri, tls: &Settings, properties: Table) -> Res
 
 /// Connects and logs in. The peer lists the connection under `name`.
 ///
-/// A tenant must not be able to probe the node's network. So it does not learn why no broker
-/// answers, and no failure is reported before [`TENANT_GREETING`] has passed.
+/// A `tenant`, a bridge's user who is no administrator, must not be able to probe the node's
+/// network. So it does not learn why no broker answers, and no failure is reported before
+/// [`TENANT_GREETING`] has passed.
 pub(crate) async fn dial(
     uri: &Uri,
     tls: &Settings,

@@ -1,5 +1,5 @@
-//! Takes messages with `basic.get` as a consumer would get them. An auto-delete queue does not go
-//! when that ends.
+//! Polls another broker's queue with `basic.get` in place of a consumer. An auto-delete queue would
+//! be deleted when a consumer ends, and is not when the polling ends.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::port::Command;
 
 /// The pause after the queue was empty.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The most gets that are on their way.
+/// The most `basic.get` requests that may be unanswered.
 const WINDOW_MAX: usize = 64;
 
 /// Stands in for a consumer: decides when to send `basic.get`, within a prefetch limit.
@@ -22,17 +22,18 @@ pub(super) struct Polling {
     consumer: Option<(ShortStr, usize)>,
     /// The tags of the unsettled messages, which count against the prefetch limit.
     unsettled: BTreeSet<u64>,
-    /// The number of gets that are on their way.
+    /// The number of unanswered `basic.get` requests.
     unanswered: usize,
-    /// The messages that were got since the queue was last empty. As many more are asked for at
-    /// once.
+    /// How many messages were received since the queue was last empty. So many requests may be
+    /// unanswered at once, up to a limit.
     streak: usize,
     /// When the pause after an empty queue ends.
     pub(super) resumes_at: Option<Instant>,
 }
 
 impl Polling {
-    /// Follows a pump's command as the broker would for a real consumer.
+    /// Updates the polling for a consume, cancel or acknowledgement, as the broker would for a real
+    /// consumer.
     pub(super) fn on_command(&mut self, command: &Command) {
         match command {
             Command::Consume(consumer) => {
@@ -55,7 +56,8 @@ impl Polling {
         }
     }
 
-    /// Whether the pump has started its consumer, and has not cancelled it.
+    /// Whether the queue is being polled: the bridge has asked for a consumer, and has not
+    /// cancelled it.
     pub(super) fn is_active(&self) -> bool {
         self.consumer.is_some()
     }
@@ -75,7 +77,8 @@ impl Polling {
         self.resumes_at = Some(Instant::now() + PAUSE);
     }
 
-    /// Sends the gets that are due.
+    /// Sends as many `basic.get` requests as the window and the prefetch limit allow, unless the
+    /// pause after an empty queue still lasts.
     pub(super) fn send_gets(&mut self, connection: &mut Connection) {
         if self
             .resumes_at

@@ -1,12 +1,13 @@
-//! One connection to a server.
+//! One connection to an LDAP server.
 //!
 //! ```text
 //! ldap3 ◀─▶ socket pair ◀─▶ relay ◀─▶ our TLS ◀─▶ TCP
 //! ```
 //!
-//! `ldap3` trusts its server: it buffers any length, parses by recursion, and panics at what it
-//! does not expect. So the relay bounds size and depth, and panics are contained. All of it runs
-//! within the caller's task.
+//! The library `ldap3` trusts its server: it buffers messages of any length, parses them
+//! recursively, and panics at unexpected input. So it talks to the server through a *relay*, which
+//! limits the size and the nesting depth of each message, and its panics are caught. All of this
+//! runs within the caller's task. BER is the binary encoding of LDAP messages.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ use warren_directory::contain::contain_future;
 
 use super::directory::{Account, Search};
 
-/// The limit for all messages that answer one request. It is enough for several thousand DNs.
+/// The limit for the total size of all messages that answer one request. It is enough for several
+/// thousand DNs.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// The deepest nesting of BER elements in a message. The values of an entry's attributes are at the
@@ -60,7 +62,7 @@ pub(super) struct Connection {
     ldap: ldap3::Ldap,
     /// Moves bytes between `ldap` and the server while it is polled. It ends with the connection.
     driver: BoxFuture<'static, Result<()>>,
-    /// What the server may still send for the current request.
+    /// How many more bytes the server may send in answer to the current request.
     bytes_left: Arc<AtomicUsize>,
 }
 
@@ -80,8 +82,8 @@ impl Connection {
 
         if use_starttls {
             socket.write_all(START_TLS).await?;
-            // There is no buffer, so nothing that follows the answer can pass for having come
-            // through TLS.
+            // The answer is read without buffering. Otherwise plaintext that an attacker appends to
+            // it could later be taken for data that came through TLS.
             let answer = read_message(&mut socket, &ANSWER_BYTES_MAX.into()).await?;
             ensure!(
                 result_code(&answer) == Some(&[0]),
@@ -120,7 +122,8 @@ impl Connection {
         })
     }
 
-    /// Makes a simple bind. A wrong password is no error here: the result's code says so.
+    /// Makes a simple bind, LDAP's login with a name and a password. A wrong password is not an
+    /// `Err`: it shows in the result's code.
     pub(super) async fn bind(&mut self, account: &Account) -> Result<LdapResult> {
         let mut ldap = self.ldap.clone();
         self.run_request(ldap.simple_bind(&account.name, account.password.reveal()))
@@ -137,7 +140,8 @@ impl Connection {
         let filter = search.filter();
         let attributes = [search.attribute.unwrap_or(NO_ATTRIBUTES).to_owned()];
         self.run_request(Box::pin(async {
-            // `Ldap::search` would keep the id of each request for as long as the connection lives.
+            // Stream the results, because `Ldap::search` would leak the id of each request for as
+            // long as the connection lives.
             let mut stream = ldap
                 .streaming_search(search.base, search.scope, &filter, attributes)
                 .await?;
@@ -152,8 +156,8 @@ impl Connection {
         .await
     }
 
-    /// Awaits a request of `ldap3` while it moves the connection's bytes. A panic in the library
-    /// becomes an error.
+    /// Awaits a request of `ldap3`, and meanwhile polls `driver`, which moves the connection's
+    /// bytes. A panic in the library becomes an error.
     async fn run_request<T>(
         &mut self,
         request: impl Future<Output = ldap3::result::Result<T>>,
@@ -183,8 +187,8 @@ impl Connection {
     }
 }
 
-/// Copies requests from the library to the server, and checked messages back, until either side
-/// closes or a message is rejected.
+/// Copies requests from `ldap3` to the server, and copies the server's messages back after checking
+/// their size and form. Ends when either side closes or a message is rejected.
 async fn relay(
     mut library: UnixStream,
     server: impl AsyncRead + AsyncWrite,

@@ -1,13 +1,15 @@
-//! What logins and queries need from a directory.
+//! The operations that logins and permission queries need from an LDAP directory.
 
 use ldap3::{Scope, SearchEntry, ldap_escape};
 use warren_config::Secret;
 use warren_machines::auth::{Denial, Password};
 
-/// The directory during one check. [`Denial::Refused`] is a server's answer to the request, such as
-/// that an entry does not exist. [`Denial::Failed`] means that the request could not be made.
+/// Access to the LDAP directory during one login or permission check. [`Denial::Refused`] is a
+/// server's negative answer to a request, such as that an entry does not exist. [`Denial::Failed`]
+/// means that the request could not be made.
 pub(super) trait Directory: Send {
-    /// Sets who makes the following searches. Without an account, they fail.
+    /// Sets the LDAP account as which the following searches run, without binding yet. Searches
+    /// fail until an account is set.
     fn act_as(&mut self, account: Account);
 
     /// Binds as `account` at once, which checks its password. The following searches use it.
@@ -49,8 +51,9 @@ pub(super) struct Account {
 }
 
 impl Account {
-    /// The account of a user who logs in. Refuses an empty name or password, because servers accept
-    /// such a bind as anonymous (RFC 4513, 5.1), and a password with a NUL, at which some end it.
+    /// Creates the account for a bind as the user who logs in. Refuses an empty name or password,
+    /// because servers accept such a bind as anonymous (RFC 4513, 5.1). Also refuses a password
+    /// with a NUL, because some servers cut the password off there.
     pub(super) fn user(name: &str, password: &Password) -> Result<Self, Denial> {
         if name.trim().is_empty() {
             return Err(Denial::Refused("the name for the bind is empty".into()));

@@ -1,5 +1,6 @@
-//! Fills variables into texts, DNs and regular expressions. A value never becomes syntax, or
-//! another variable.
+//! Fills variables such as `${username}` into the templates for texts, DNs (LDAP's distinguished
+//! names) and regular expressions. A value is escaped so that it is never read as syntax, and it is
+//! never expanded as another variable.
 
 use ldap3::dn_escape;
 use warren_config::auth::ldap::{Piece, Template};
@@ -47,7 +48,8 @@ impl<'a> Variables<'a> {
         self.add("permission", permission);
     }
 
-    /// Returns a variable's value. A variable that this check does not have is a refusal.
+    /// Returns a variable's value. Fails with a refusal if the variable is not defined for this
+    /// login or permission check.
     pub(super) fn get(&self, name: &str) -> Result<&'a str, Denial> {
         match self.values.iter().find(|(variable, _)| *variable == name) {
             Some((_, value)) => Ok(value),
@@ -60,7 +62,8 @@ impl<'a> Variables<'a> {
         self.fill(template, Escaping::Verbatim)
     }
 
-    /// Fills in a template for a DN. All values are escaped but `user_dn`, which is a DN already.
+    /// Fills in a template for a DN. All values are escaped, except that of `user_dn`, which is a
+    /// DN already.
     pub(super) fn fill_dn(&self, template: &Template) -> Result<String, Denial> {
         let dn = self.fill(template, Escaping::Dn)?;
 
@@ -143,7 +146,7 @@ pub(super) fn without_domain(name: &str) -> &str {
 /// An attribute's name or value in a DN, normalized for comparisons.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DnPart {
-    /// In lower case, without escapes and outer spaces.
+    /// The name or value in lower case, with its escapes resolved and its outer spaces removed.
     pub(super) text: String,
     /// The `=`, `,` or `+` after the part.
     separator: u8,

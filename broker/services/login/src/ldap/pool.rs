@@ -1,8 +1,11 @@
-//! Chooses the server, and keeps connections between checks.
+//! Chooses among the LDAP servers, and keeps connections open between checks. A *check* is one
+//! login or one permission check. A *kept* connection is one that is still open from an earlier
+//! request.
 //!
 //! A check has its connection to itself and binds before its first search, so no search runs under
-//! another check's bind. A server that has failed comes last until it answers again. A probe finds
-//! that out, so that no client waits for it.
+//! another check's bind. A server that has failed is tried last until it answers again. A *probe*,
+//! which is a request in the background, detects the recovery, so that no client has to wait for a
+//! dead server.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -22,14 +25,16 @@ use super::directory::{Account, Directory, Search};
 /// The pause between the probes of a server that has failed.
 const PROBE_PAUSE: Duration = Duration::from_secs(10);
 
-/// How often idle connections are closed, and a probe is considered.
+/// How often the background task closes a server's idle connections, and checks whether a probe is
+/// due.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 // Result codes: RFC 4511, appendix A.
 const SUCCESS: u32 = 0;
 const INAPPROPRIATE_AUTHENTICATION: u32 = 48;
 const BUSY_OR_UNAVAILABLE: [u32; 2] = [51, 52];
-/// What servers answer to a bind with a wrong name or password, or with a locked account.
+/// The result codes with which servers refuse a bind for a wrong name or password, or a locked
+/// account.
 const ACCOUNT_REFUSED: [u32; 7] = [19, 32, 34, 48, 49, 50, 53];
 
 /// What Active Directory means by `data 52e` and the like in its answer to a bind.
@@ -56,8 +61,9 @@ pub(super) struct Pool {
     use_starttls: bool,
     /// The time limit for the last attempt at a request.
     last_attempt_timeout: Duration,
-    /// The time limit for any earlier attempt. It is so short that a check has time for a kept
-    /// connection and for a new one to each server.
+    /// The time limit for each attempt but the last. It is short enough that one login or
+    /// permission check has time to try a pooled connection, and then a new connection to each
+    /// server.
     attempt_timeout: Duration,
     /// For how long an unused connection is kept. With zero, none is kept.
     idle_timeout: Duration,
@@ -70,9 +76,10 @@ struct Server {
 
 #[derive(Default)]
 struct ServerState {
-    /// Oldest first. There are no more of them than checks have run at a time.
+    /// The unused connections, oldest first. Their number never exceeds that of the checks that
+    /// have run concurrently.
     idle_connections: Vec<IdleConnection>,
-    /// When the server has last failed, unless it has answered since.
+    /// When the server last failed. `None` if it has never failed, or has answered since.
     failed_at: Option<Instant>,
 }
 
@@ -82,18 +89,19 @@ struct IdleConnection {
 }
 
 /// The [`Directory`] of one login or permission check. It takes a connection from the pool only
-/// when it needs one, and returns it when it is dropped.
+/// when it first needs one. Dropping it returns the connection to the pool.
 pub(super) struct PooledDirectory<'a> {
     pool: &'a Pool,
     trace: &'a Trace,
-    /// The account that makes the searches.
+    /// The LDAP account as which the searches run.
     account: Option<Account>,
-    /// A request takes the connection out while it runs, so that a cancelled request drops it.
+    /// The connection in use, with its server. A request takes it out of this field while it runs,
+    /// so that cancelling the request closes the connection.
     held_connection: Option<(&'a Server, Connection)>,
     /// Whether the held connection is bound as `account`.
     is_bound: bool,
-    /// The first failure. It answers all further requests, so that a check neither waits twice nor
-    /// repeats a wrong password.
+    /// The first `Denial::Failed` of this check. All further requests return it at once, so that
+    /// the check neither waits for a second timeout nor repeats a bind with a wrong password.
     failure: Option<Denial>,
 }
 
@@ -137,7 +145,8 @@ impl Pool {
         Ok(pool)
     }
 
-    /// Returns the directory for one check. No connection is taken yet.
+    /// Returns the handle through which one login or permission check accesses the directory. No
+    /// connection is taken yet.
     pub(super) fn directory<'a>(&'a self, trace: &'a Trace) -> PooledDirectory<'a> {
         PooledDirectory {
             pool: self,
@@ -254,8 +263,8 @@ impl<'a> PooledDirectory<'a> {
         answer
     }
 
-    /// Tries the request on a kept connection, and then on a new one to each server, until a server
-    /// answers.
+    /// Tries the request on an already open connection, if there is one, and then on a new
+    /// connection to each server, until a server answers.
     async fn try_servers(&mut self, search: Option<Search<'_>>) -> Answer {
         let mut untried_servers: Vec<&'a Server> = self.pool.servers.iter().collect();
         let mut failures = Vec::new();
@@ -290,7 +299,8 @@ impl<'a> PooledDirectory<'a> {
                     self.held_connection = Some((server, connection));
                     return answer;
                 }
-                // An error on a kept connection says little: servers close idle connections.
+                // An error on a reused connection does not mean that the server has failed: servers
+                // close idle connections.
                 Ok(Err(error)) => (format!("{error:#}"), is_new_connection),
                 Err(_) => (format!("no answer within {} ms", limit.as_millis()), true),
             };
@@ -306,8 +316,10 @@ impl<'a> PooledDirectory<'a> {
         Err(Failed(failures.join("; ")))
     }
 
-    /// Makes one attempt at a request, on `kept_connection` or else on a new one. Returns the
-    /// connection with the final answer. An error means that another connection may do better.
+    /// Makes one attempt at a request, on `kept_connection` or else on a new connection: binds if
+    /// necessary, and then runs `search`, if any. Returns the connection with the server's answer,
+    /// which is final even if it is a refusal. An `Err` means that the request should be retried on
+    /// another connection.
     async fn attempt(
         &mut self,
         server: &Server,
@@ -332,10 +344,11 @@ impl<'a> PooledDirectory<'a> {
             let is_anonymous = account.name.is_empty();
             match result.rc {
                 SUCCESS => {}
-                // A refused bind leaves the connection anonymous too (RFC 4513, 4), and searches
-                // may be allowed.
+                // The server refuses anonymous binds, but may allow anonymous searches. A refused
+                // bind leaves the connection anonymous too (RFC 4513, 4), so the search is tried.
                 INAPPROPRIATE_AUTHENTICATION if is_anonymous && search.is_some() => {}
-                // Only a bind without a search is the check of a user's password.
+                // A bind without a search checks a user's password, so its failure refuses the
+                // user. A failed bind before a search counts as a failure of the backend.
                 code if search.is_none() && ACCOUNT_REFUSED.contains(&code) => {
                     return Ok((connection, Err(Refused(summary))));
                 }
@@ -398,7 +411,8 @@ fn describe_bind(server: &Server, account: &Account, result: &LdapResult) -> Str
     format!("{}: bind as {name}: {explanation}", server.address)
 }
 
-/// Puts a result into words, with the server's own text unless that has the account's password.
+/// Describes an LDAP result for traces and errors. The server's own text is included, unless it
+/// contains the account's password.
 fn describe_result(result: &LdapResult, account: &Account) -> String {
     let LdapResult { rc, text, .. } = result;
     let meaning = match *rc {

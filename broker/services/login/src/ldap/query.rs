@@ -1,5 +1,6 @@
-//! Evaluates queries. A query is true, false, or undecided with a reason. `not` leaves it
-//! undecided, and only a true query allows anything.
+//! Evaluates the configured queries that decide on an LDAP user's tags and permissions. A query is
+//! true, false, or *undecided* with a reason, for example because an entry cannot be read. The
+//! `not` of an undecided query is undecided too, and only a true query allows anything.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -101,8 +102,8 @@ impl<'a, D: Directory> Evaluation<'a, D> {
         })
     }
 
-    /// Evaluates `exists`, which is true or undecided but never false: a server answers for a
-    /// hidden entry as for a missing one.
+    /// Evaluates `exists`, which is true or undecided but never false. A server gives the same
+    /// answer for a hidden entry as for a missing one, so absence cannot be proved.
     async fn evaluate_exists(&mut self, dn: &Template) -> Outcome {
         let dn = self.variables.fill_dn(dn)?;
         let outcome = self.directory.read(&dn, None).await.map(|_| true);
@@ -125,8 +126,9 @@ impl<'a, D: Directory> Evaluation<'a, D> {
         outcome
     }
 
-    /// Evaluates queries in order until one has the value `decisive_value`: false for `and`, true
-    /// for `or`. If none has it, an operand that has failed or is undecided makes the whole so.
+    /// Evaluates `and` or `or`. The operands are evaluated in order until one has `decisive_value`,
+    /// which is false for `and` and true for `or`. If none has that value, and an operand has
+    /// failed or is undecided, then the whole query fails or is undecided too.
     async fn evaluate_until(&mut self, decisive_value: bool, queries: &[Query]) -> Outcome {
         let mut outcome = Ok(!decisive_value);
         for query in queries {
@@ -134,7 +136,7 @@ impl<'a, D: Directory> Evaluation<'a, D> {
                 Ok(value) if value == decisive_value => return Ok(value),
                 Ok(_) => {}
                 Err(denial) => {
-                    // The first failure outranks whatever follows it.
+                    // Keep the first `Failed`. An undecided outcome is replaced by any later error.
                     if !matches!(outcome, Err(Failed(_))) {
                         outcome = Err(denial);
                     }
@@ -144,8 +146,9 @@ impl<'a, D: Directory> Evaluation<'a, D> {
         outcome
     }
 
-    /// Evaluates `equals`. A user name that differs only in its spelling leaves the query
-    /// undecided, because otherwise `Bob` would pass a query that excludes `bob`.
+    /// Evaluates `equals`. If the operands compare the user's name, and differ only in a way that
+    /// the directory ignores, such as in case, the query is undecided. Otherwise `Bob` would pass a
+    /// query that excludes `bob`.
     async fn evaluate_equals(&mut self, left: &Operand, right: &Operand) -> Outcome {
         let compares_user_name = contains_user_name(left) || contains_user_name(right);
         let left_values = self.operand_values(left).await?;
@@ -179,8 +182,9 @@ impl<'a, D: Directory> Evaluation<'a, D> {
         outcome
     }
 
-    /// The value by which a group's `attribute` would list the user. A name like `DOMAIN\user`
-    /// leaves the query undecided: no list of DNs has it, and that must not count as "no member".
+    /// The value by which a group's `attribute` would list the user, normally the user's DN. If
+    /// only a name like `DOMAIN\user` is known, the query is undecided: no list of DNs contains
+    /// such a name, and that must not be taken as proof that the user is not a member.
     fn user_as_member(&self, attribute: &str) -> Result<&'a str, Denial> {
         let user_dn = self.variables.get("user_dn")?;
         let is_dn = user_dn.contains('=');
@@ -227,8 +231,9 @@ impl<'a, D: Directory> Evaluation<'a, D> {
             }
         }
 
-        // "No member" needs a group that exists below the base. The server may spell the group's DN
-        // in another way than the query does.
+        // The group was not found. That only proves that the user is no member if the group exists
+        // and lies below the search base. Reading it also gives the server's spelling of its DN,
+        // which may differ from the query's, so the visited groups are checked once more.
         if !base.is_empty() && !wanted_group.ends_with(&dn_parts(base)) {
             return Err(Refused(format!("the group is not below '{base}'")));
         }
@@ -285,7 +290,7 @@ fn contains_user_name(operand: &Operand) -> bool {
 /// Whether `test` is true for some value of `left` with some value of `right`. If it is true for no
 /// pair, the first undecided pair leaves the whole undecided.
 fn any_pair(left: &[String], right: &[String], test: impl Fn(&str, &str) -> Outcome) -> Outcome {
-    // In RabbitMQ, one common value of two lists is not enough either.
+    // As in RabbitMQ, two lists do not match just because they have a value in common.
     if left.len() > 1 && right.len() > 1 {
         return Err(Refused("both sides have several values".into()));
     }

@@ -1,4 +1,5 @@
-//! Turns the claims of a verified token into a principal. Pure.
+//! Turns the claims of a verified token into a principal: the user's name, tags and permissions. It
+//! uses no IO and no clock.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +11,12 @@ use warren_session::logins::Trace;
 
 use super::refusal::Refusal;
 
-/// The most scopes that a token may have. As in RabbitMQ, only those with the prefix are counted.
+/// The maximum number of scopes in a token. As in RabbitMQ, only scopes with the configured prefix
+/// are counted.
 pub(super) const SCOPES_MAX: usize = 2_048;
 
-/// How far the provider's clock may be ahead, for `nbf`.
+/// How many seconds before its `nbf` (not before) time a token is accepted, because the provider's
+/// clock may be ahead.
 const LEEWAY_S: u64 = 60;
 
 /// The longest user name or tag. A name must fit into a message's `user-id`.
@@ -23,7 +26,7 @@ pub(super) const NAME_BYTES_MAX: usize = 255;
 /// overflows.
 const TIME_S_MAX: u64 = 253_402_300_799;
 
-/// Where Keycloak's requesting party tokens have their scopes.
+/// The path of the claim in which Keycloak's requesting party tokens have their scopes.
 const KEYCLOAK_SCOPES: &str = "authorization.permissions.scopes";
 
 /// Checks the claims of a token whose signature is verified, and returns the user, tags and
@@ -92,7 +95,7 @@ fn check_issuer(settings: &OAuth2, claims: &Value, trace: &Trace) -> Result<(), 
     Ok(())
 }
 
-/// The trace's words for a claim that has not caused a refusal.
+/// The words with which the login's trace describes a claim that was accepted, or was not checked.
 fn verdict_text(is_checked: bool) -> &'static str {
     if is_checked {
         "is accepted"
@@ -274,7 +277,8 @@ fn scopes_at(value: &Value, path: &str, resource_server_id: &str) -> Vec<String>
         return scopes_at(&value[first_name], remaining_path, resource_server_id);
     }
 
-    // A map lists the scopes by resource server, without the server's id as their prefix.
+    // A claim that is a map lists scopes by resource server id. Those scopes lack the id as their
+    // prefix, so it is added.
     if claim.is_object() {
         return string_list(&claim[resource_server_id])
             .iter()

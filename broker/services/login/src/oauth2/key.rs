@@ -1,5 +1,5 @@
-//! The keys that verify tokens, from JWKs (RFC 7517) and from PEM. A key's type decides its
-//! algorithms.
+//! Reads the keys that verify tokens, from JSON Web Keys (JWKs, RFC 7517) and from PEM. A key's
+//! type determines the algorithms with which it may be used.
 
 use std::sync::LazyLock;
 
@@ -22,8 +22,9 @@ use serde_json::Value;
 /// The shortest RSA modulus that is accepted. A shorter one can be factored with rented machines.
 const RSA_BITS_MIN: u32 = 2_048;
 
-/// The y of the two pairs of points of order 8 on Ed25519, in hexadecimal. With those of 0, 1 and
-/// -1 they are all points of small order, for which anybody can make signatures.
+/// The y coordinates of the two pairs of points of order 8 on Ed25519, in hexadecimal. Together
+/// with the points whose y is 0, 1 or -1, these are all the points of small order. Anybody can
+/// forge signatures for a public key that is such a point.
 const ORDER_8: [&str; 2] = [
     "05fc536d880238b13933c6d305acdfd5f098eff289f4c345b027b2c28f95e826",
     "7a03ac9277fdc74ec6cc392cfa53202a0f67100d760b3cba4fd84d3d706a17c7",
@@ -59,7 +60,7 @@ impl Key {
             return Self::from_jwk(id, &jwk);
         }
 
-        // Configuration files indent the lines.
+        // Remove the indentation that PEM lines have in configuration files.
         let lines: Vec<_> = text.lines().map(str::trim).collect();
         let public_key = public_key_from_pem(lines.join("\n").as_bytes())
             .context("it is neither a JWK, nor a key or a certificate in PEM")?;
@@ -168,7 +169,8 @@ impl Key {
 
     /// Creates a key that allows all algorithms of its family.
     fn new(id: &str, material: DecodingKey) -> Self {
-        // Only the first call in a process installs the provider. Later ones fail, harmlessly.
+        // Only the first call in a process installs the cryptography provider. Later calls fail,
+        // harmlessly.
         let _ = CRYPTO.install_default();
         Self {
             id: id.to_owned(),
@@ -210,14 +212,15 @@ fn public_key_from_pem(pem: &[u8]) -> Option<PKey<Public>> {
     PKey::public_key_from_der(&der).ok()
 }
 
-/// Reads a JWK's member that must be a string.
+/// Reads a field of a JWK that must be a string.
 fn jwk_text<'a>(jwk: &'a Value, name: &str) -> anyhow::Result<&'a str> {
     jwk[name]
         .as_str()
         .with_context(|| format!("the JWK lacks {name}"))
 }
 
-/// Decodes a JWK's member from Base64, in either alphabet and with or without padding.
+/// Decodes a field of a JWK from Base64, in the standard or the URL-safe alphabet, and with or
+/// without padding.
 fn jwk_bytes(jwk: &Value, name: &str) -> anyhow::Result<Vec<u8>> {
     const BASE64: GeneralPurpose = GeneralPurpose::new(
         &base64::alphabet::URL_SAFE,
@@ -233,7 +236,7 @@ fn jwk_bytes(jwk: &Value, name: &str) -> anyhow::Result<Vec<u8>> {
         .with_context(|| format!("the JWK's {name} is not Base64"))
 }
 
-/// Decodes a JWK's member as a big-endian number.
+/// Decodes a field of a JWK as a big-endian number.
 fn jwk_number(jwk: &Value, name: &str) -> anyhow::Result<BigNum> {
     Ok(BigNum::from_slice(&jwk_bytes(jwk, name)?)?)
 }
@@ -268,8 +271,8 @@ fn has_small_order(point: &[u8]) -> anyhow::Result<bool> {
     Ok(is_zero_or_one || y >= minus_one || has_order_8)
 }
 
-/// Replaces the verifier of `jsonwebtoken-openssl` 2.0, which panics if a signature has the wrong
-/// length.
+/// Verifies HMAC signatures. It replaces the verifier of `jsonwebtoken-openssl` 2.0, which panics
+/// if a signature has the wrong length.
 struct Hmac(Box<dyn JwtSigner>);
 
 impl Verifier<Vec<u8>> for Hmac {

@@ -1,7 +1,8 @@
-//! The provider's keys. One task fetches them, when the [`Schedule`] says so.
+//! The signing keys of the OAuth 2 provider. One background task fetches them, when the
+//! [`Schedule`] says so.
 //!
-//! A login with a known key never waits. A fetched set replaces the previous one; after a failure
-//! the previous one stays.
+//! A login whose token names a known key never waits. A fetched key set replaces the previous one.
+//! If a fetch fails, the previous set stays in use.
 
 use std::sync::{Arc, LazyLock, Once};
 use std::time::Duration;
@@ -18,14 +19,16 @@ use super::discovery::{FetchError, client, discover, get_json};
 use super::key::Key;
 use crate::web::Client;
 
-/// The least time between the starts of two fetches, because any stranger can cause one.
+/// The minimum time between the starts of two fetches. Any unauthenticated client can cause a
+/// fetch, by sending a token with an unknown key id.
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-/// The time between regular fetches, and so for how long a withdrawn key stays valid.
+/// The time between regular fetches. A key that the provider has withdrawn stays valid until the
+/// next fetch.
 const REFRESH: Duration = Duration::from_secs(3_600);
 
-/// The memory for logins that wait: a node's 10,000 connections, each with a token of 4 KiB and its
-/// task.
+/// The memory limit for all logins that wait for a fetch of the keys. It is enough for 10,000
+/// connections, each with a token of 4 KiB and its task.
 const WAITING_KIB_MAX: usize = 10_000 * (4 + TASK_KIB);
 
 /// The memory that a waiting login takes beside its token.
@@ -49,7 +52,7 @@ static KEYS: LazyLock<IntGauge> = LazyLock::new(|| {
 pub(super) struct Provider {
     settings: OAuth2,
     client: Client,
-    /// Wakes the waiting logins and the fetching task when it changes.
+    /// The keys and the fetch schedule. A change wakes the waiting logins and the fetching task.
     state: watch::Sender<State>,
     /// Starts the fetching task at the first login that needs the provider.
     start_fetching: Once,
@@ -65,7 +68,7 @@ struct State {
     schedule: Schedule,
 }
 
-/// A member of the provider's key set that is not used for verification.
+/// A key in the provider's key set that cannot be used to verify tokens, with the reason.
 struct UnusableKey {
     id: String,
     reason: String,
@@ -76,7 +79,8 @@ impl State {
         self.keys.iter().any(|key| key.id == id)
     }
 
-    /// Returns the keys, or the reason why the key `id` is not among them if a reason is known.
+    /// Returns all known keys. Fails instead if the key `id` is missing for a known reason: the
+    /// last fetch has failed, or that key is unusable.
     fn keys_or_denial(&self, id: &str) -> Result<Arc<[Key]>, Denial> {
         if self.has_key(id) {
             return Ok(Arc::clone(&self.keys));
@@ -104,7 +108,8 @@ struct Schedule {
     /// When the latest fetch began.
     began_at: Option<Instant>,
     status: FetchStatus,
-    /// A login has missed its key, and the latest fetch may have been too early for that key.
+    /// A login has needed an unknown key after the latest fetch began, so the provider may have
+    /// added that key since.
     is_fetch_wanted: bool,
 }
 
@@ -139,16 +144,18 @@ impl Schedule {
         };
     }
 
-    /// Notes that a login lacks its key. Even a login that cannot wait causes the next fetch, so
-    /// that its client's retry succeeds.
+    /// Notes that a login which arrived at `arrived_at` needs an unknown key, and asks for an early
+    /// fetch. It does so even if that login cannot wait for the fetch, so that the client's retry
+    /// succeeds.
     fn on_missing_key(&mut self, arrived_at: Instant) {
         if self.status != FetchStatus::Pending && self.began_before(arrived_at) {
             self.is_fetch_wanted = true;
         }
     }
 
-    /// Whether a login that lacks its key should wait: a fetch is under way, or the latest one is
-    /// older than the login and the next one begins before the login's deadline.
+    /// Whether a login that needs an unknown key should wait for a fetch. It should if a fetch is
+    /// under way. It also should if the latest fetch began before the login arrived, and the next
+    /// one begins before the login's `deadline`.
     fn should_wait(&self, arrived_at: Instant, deadline: Instant) -> bool {
         if self.status == FetchStatus::Pending {
             return true;
@@ -179,8 +186,9 @@ impl Provider {
         }))
     }
 
-    /// Returns the provider's keys, as soon as the key `id` is among them or waiting for a fetch is
-    /// of no use. The caller must end the wait after `oauth2.timeout_ms`.
+    /// Returns the provider's keys. If the key `id` is unknown, first waits for a fetch, unless
+    /// none could bring the key in time. So the result may still lack that key. The caller must
+    /// cancel the wait after `oauth2.timeout_ms`.
     pub(super) async fn keys_for(
         self: &Arc<Self>,
         id: &str,
@@ -193,7 +201,8 @@ impl Provider {
             tokio::spawn(Arc::clone(self).keep_keys_current());
         });
 
-        // Only a login that has to wait fails for lack of this permit.
+        // Reserve memory in case the login has to wait. If none is left, the login only fails once
+        // it does have to wait.
         let login_kib = u32::try_from(token_len / 1_024 + TASK_KIB).unwrap_or(u32::MAX);
         let memory_permit = self.waiting_kib.try_acquire_many(login_kib);
 
@@ -269,7 +278,7 @@ impl Provider {
         }
     }
 
-    /// Fetches the provider's key set, and replaces the known keys with its usable members.
+    /// Fetches the provider's key set, and replaces the known keys with the usable keys in it.
     async fn fetch_keys(&self) -> Result<(), FetchError> {
         let url = match &self.settings.jwks_uri {
             Some(url) => url.clone(),

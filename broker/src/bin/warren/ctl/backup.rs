@@ -1,7 +1,10 @@
 //! `backup` and `restore`: moves records between a node and a file, one at a time.
 //!
-//! A backup gets its name only when it is whole and synced. A restore reads the whole file before
-//! it calls the node.
+//! A backup file gets its final name only when it is whole and synced. A restore reads the whole
+//! file before it calls the node.
+//!
+//! A backup is a header that lists the queues, and then for each queue a record that names it and
+//! *parts*, which are records with its messages.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read, Seek as _};
@@ -159,7 +162,7 @@ struct Progress {
     bar: ProgressBar,
     /// The number of queues; `None` before the header.
     queues: Option<u64>,
-    /// Whether a record has said to which queue the next part belongs.
+    /// Whether a record has said to which queue the following messages belong.
     has_queue: bool,
 }
 
@@ -167,8 +170,9 @@ struct Progress {
 struct MisplacedRecord;
 
 impl Progress {
-    /// Takes note of the backup's next record. The header must come first, and a part must follow
-    /// a record that names one of the header's queues.
+    /// Checks the position of the backup's next record, and counts its messages. The header must
+    /// come first, and a record with messages must follow one that names one of the header's
+    /// queues.
     fn count(&mut self, record: &Kind) -> Result<(), MisplacedRecord> {
         match (record, self.queues) {
             (Kind::Header(header), None) => {

@@ -1,4 +1,4 @@
-//! A consumer's links, one for each queue.
+//! The AMQP 1.0 links on which a consumer receives, one for each queue.
 //!
 //! Each acknowledgement renews the links' credit, so that the credit works like a prefetch limit.
 
@@ -15,7 +15,7 @@ use crate::{Error, Options, unexpected, uri::Uri};
 const UNLIMITED: u32 = 1 << 30;
 
 pub(crate) struct Receiver {
-    /// By handle, which the server is expected to echo.
+    /// The links, indexed by handle. The server is expected to use the same handles as the client.
     links: Vec<Link>,
     credit: u32,
     is_stamped: bool,
@@ -30,7 +30,8 @@ struct Link {
 }
 
 impl Receiver {
-    /// Connects and attaches the links. Their credit leaves with the socket's next turn.
+    /// Connects, and attaches a link to each of the queues with these indexes. The links' first
+    /// credit is put into the output, and is sent when the socket is next written.
     pub(crate) async fn open(
         uri: &Uri,
         options: &Options,
@@ -59,7 +60,8 @@ impl Receiver {
                 ..Attach::default()
             };
             put(&mut connection.socket, &attach);
-            // After a refusal, which has no source, a detach gives the reason.
+            // A server that refuses the link answers with an attach without a source. That is
+            // skipped, so that the detach which follows reports the reason.
             let delivery_count = wait(&mut connection, |answer| match answer {
                 Performative::Attach(attach) => attach.source.and(attach.initial_delivery_count),
                 _ => None,
@@ -88,8 +90,9 @@ impl Receiver {
         Ok((connection, Some(receiver)))
     }
 
-    /// The id of the next complete delivery, and whether it is a redelivery. If bodies are stamped,
-    /// `on_body` gets the part of each that is in its first frame.
+    /// Parses the input up to the next complete delivery, and returns its id and whether it is a
+    /// redelivery. `None` if more input is needed. If bodies carry timestamps, `on_body` is called
+    /// with the part of the body that is in the first frame.
     pub(crate) fn next_delivery(
         &mut self,
         socket: &mut Socket,
@@ -123,6 +126,8 @@ impl Receiver {
         Ok(None)
     }
 
+    /// Sends a flow that restores the full credit of each link which has used some. Without a
+    /// prefetch limit, it does so only when half is used.
     pub(crate) fn grant(&mut self, socket: &mut Socket) {
         for (handle, link) in (0..).zip(&mut self.links) {
             if link.credit < self.credit.min(UNLIMITED / 2) {
@@ -142,7 +147,8 @@ impl Receiver {
     }
 }
 
-/// Accepts the `count` deliveries up to the id `last`.
+/// Sends the disposition that accepts `count` consecutive deliveries, of which the last has the id
+/// `last`.
 pub(crate) fn accept(socket: &mut Socket, last: u32, count: u32) {
     let first = last.wrapping_sub(count - 1);
     let state = Some(State::ACCEPTED);
@@ -158,18 +164,21 @@ pub(crate) fn accept(socket: &mut Socket, last: u32, count: u32) {
     );
 }
 
-/// The handle, delivery id, `more` and payload, if the frame's body is a transfer.
+/// Parses a frame's body as a transfer, and returns its handle, delivery id, `more` flag and
+/// payload. `None` if the frame is no transfer.
 pub(super) fn transfer(mut body: &[u8]) -> Option<(u32, u32, bool, &[u8])> {
     let [handle, id, _, _, _, more] = take_fields(&mut body, 0x14)?;
     Some((handle, id, more != 0, body))
 }
 
-/// `None` if the message has no header.
+/// Reads the flag `first-acquirer` from a message's header section; it is false for a redelivery.
+/// `None` if the message has no header section.
 fn is_first_acquirer(mut message: &[u8]) -> Option<bool> {
     take_fields(&mut message, 0x70).map(|[_, _, _, first_acquirer]| first_acquirer != 0)
 }
 
-/// The rest of a message from the contents of its first data section on.
+/// Skips to the content of a message's first data section, which is its body, and returns all bytes
+/// from there on.
 pub(super) fn data(mut message: &[u8]) -> Option<&[u8]> {
     while message.split_off(..3)? != [0, 0x53, 0x75] {
         take_value(&mut message)?;
@@ -177,8 +186,8 @@ pub(super) fn data(mut message: &[u8]) -> Option<&[u8]> {
     message.get(1 + size_len(*message.first()?)..)
 }
 
-/// Takes a list with this descriptor, and returns its first fields as numbers: 1 for true, 0 for
-/// false and null.
+/// Consumes a described list with this descriptor from `rest`, and returns its first `N` fields as
+/// numbers. True becomes 1, and false and null become 0.
 fn take_fields<const N: usize>(rest: &mut &[u8], descriptor: u8) -> Option<[u32; N]> {
     *rest = rest.strip_prefix(&[0, 0x53, descriptor])?;
     let (code, list) = take_value(rest)?;
@@ -191,7 +200,8 @@ fn take_fields<const N: usize>(rest: &mut &[u8], descriptor: u8) -> Option<[u32;
     }))
 }
 
-/// Takes a value without a descriptor, and returns its format code and its data.
+/// Consumes one AMQP 1.0 value without a descriptor from `rest`, and returns its format code and
+/// its data.
 #[inline]
 fn take_value<'a>(rest: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     let code = *rest.split_off_first()?;
@@ -203,7 +213,7 @@ fn take_value<'a>(rest: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     Some((code, rest.split_off(..len)?))
 }
 
-/// The number of bytes of a size or a count after this format code.
+/// The length in bytes, 1 or 4, of the size or count field that follows this format code.
 fn size_len(code: u8) -> usize {
     if code & 0x10 == 0 { 1 } else { 4 }
 }

@@ -1,4 +1,5 @@
-//! A publisher's link.
+//! The AMQP 1.0 link on which a publisher sends. A *template* is a message's transfer frames, which
+//! are encoded once and copied for each publish.
 
 use bytes::{Bytes, BytesMut};
 use warren_amqp10::codec::frame::{TRANSFER_OVERHEAD, put_transfer};
@@ -13,11 +14,13 @@ use super::{decode, next_body, open, put, wait};
 use crate::template::{Template, filler};
 use crate::{Error, Options, unexpected, uri::Uri};
 
-/// Where a transfer frame has its delivery id and its tag, four bytes each.
+/// The offsets of the delivery id and of the delivery tag in a template's first transfer frame.
+/// Each has four bytes.
 const ID_AT: usize = 22;
 const TAG_AT: usize = 28;
 
-/// What a publisher has sent and may send. The limits are serial numbers, which wrap around.
+/// The flow-control state of an AMQP 1.0 publisher: how much it has sent, and how much it may send.
+/// The limits are serial numbers, which wrap around.
 #[derive(Default)]
 pub(crate) struct Sender {
     messages: u64,
@@ -75,8 +78,8 @@ impl Sender {
             .iter()
             .map(|to| head(options, is_anonymous.then_some(to)))
             .collect();
-        // All messages are cut at the same places of their bodies, so that they have the same
-        // number of frames.
+        // All messages' bodies are split into frames at the same offsets, so that every message has
+        // the same number of frames.
         let overhead = TRANSFER_OVERHEAD + heads.iter().map(BytesMut::len).max().unwrap_or(0);
         let part_len = (connection.tuning.frame_max as usize)
             .saturating_sub(overhead)
@@ -106,7 +109,8 @@ impl Sender {
             .into()
     }
 
-    /// Gives the copy of a template the next delivery id and tag.
+    /// Writes the next delivery id and tag into `frames`, a message that was just copied from its
+    /// template.
     pub(crate) fn number(&mut self, frames: &mut [u8]) {
         for at in [ID_AT, TAG_AT] {
             frames[at..at + 4].copy_from_slice(&(self.messages as u32).to_be_bytes());
@@ -114,8 +118,9 @@ impl Sender {
         self.messages += 1;
     }
 
-    /// Handles the server's credit, and tells `confirm` the tag of each settled message and whether
-    /// it was accepted.
+    /// Handles the frames that the socket has read. A flow updates the credit. For each message
+    /// that a disposition settles, `confirm` is called with the message's tag and whether it was
+    /// accepted.
     pub(crate) fn read(
         &mut self,
         socket: &mut Socket,
@@ -145,15 +150,16 @@ impl Sender {
         Ok(())
     }
 
-    /// The tag in the publisher's window of the latest message with this delivery id; 0 if there is
-    /// none.
+    /// Converts a 32-bit delivery id, which wraps around, to the message's 64-bit tag, which counts
+    /// from 1. Takes the latest message with this id, and returns 0 if there is none.
     fn tag(&self, id: u32) -> u64 {
         let later = (self.messages as u32).wrapping_sub(id).wrapping_sub(1);
         self.messages.saturating_sub(later.into())
     }
 }
 
-/// What a message has before the bytes of its body.
+/// Encodes all that precedes a message's body: the header section, a properties section if there is
+/// a `to` address, and the start of the data section.
 fn head(options: &Options, to: Option<&str>) -> BytesMut {
     let mut head = Writer::collect(|out| {
         out.described(0x70)
@@ -175,7 +181,7 @@ fn template(options: &Options, head: &[u8], part_len: usize) -> Template {
     let mut body = Bytes::from(filler(options.size));
     let first_len = part_len.min(body.len());
     let first = Transfer {
-        // A small number would get a shorter encoding.
+        // The placeholder must take four bytes. A small number would get a shorter encoding.
         delivery_id: Some(u32::MAX),
         delivery_tag: Some(&[0; 4]),
         message_format: Some(0),

@@ -1,9 +1,10 @@
-//! Publishers and consumers that record their history, and survive the loss of their node as an
-//! application would.
+//! The publishers and consumers of `--check`. They record every publish and delivery in a shared
+//! history, and survive the loss of their node as an application would.
 //!
 //! A client that loses its connection, or misses the server's heartbeats, connects to the next
-//! node. A publisher then first sends again what was not confirmed. A body starts with the [`Key`]
-//! of its publish attempt.
+//! node. A publisher then first sends again what was not confirmed. Each transmission of a message
+//! is a publish *attempt*, and a body starts with the [`Key`] of its attempt. After a fault is
+//! repaired, a client returns to its *home* node, on which it has started.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -25,19 +26,21 @@ use crate::{
 /// time of silence.
 const HEARTBEAT_S: u16 = 1;
 
-/// How often a client that hears nothing publishes what is due, or tries the next node.
+/// The longest wait for the socket before a client publishes the messages that are due. Also the
+/// delay before it tries the next node after a failure.
 const TICK: Duration = Duration::from_millis(10);
 
 /// The key of a delivery whose body is not one that a publisher sent.
 const DAMAGED: Key = (u32::MAX, 0);
 
-/// What the run sees of a client.
+/// The progress and the last error of one publisher or consumer, which the check's main task
+/// watches.
 pub(super) struct ClientStatus {
     /// When the client last got a confirm or a delivery.
     pub(super) progressed_at: Instant,
     /// The longest time between two confirms or deliveries, since the last reset.
     longest_ended_pause: Duration,
-    /// Why the client last lost a connection or got none, since the last reset.
+    /// Why the client has last lost a connection or failed to connect, since the last reset.
     pub(super) error: Option<String>,
     /// Whether the client is a publisher with messages that are not confirmed yet.
     pub(super) awaits_confirms: bool,
@@ -59,20 +62,21 @@ impl ClientStatus {
         self.progressed_at = Instant::now();
     }
 
-    /// Forgets the pauses and the error so far, so that those of the next fault are seen alone.
+    /// Forgets the pauses and the error so far, so that the next fault is measured on its own.
     pub(super) fn reset(&mut self) {
         self.longest_ended_pause = Duration::ZERO;
         self.error = None;
     }
 
-    /// The longest pause since the last reset, including one that still lasts.
+    /// The longest time without a confirm or a delivery since the last reset, including the time
+    /// since the latest one.
     pub(super) fn longest_pause(&self) -> Duration {
         self.longest_ended_pause.max(self.progressed_at.elapsed())
     }
 }
 
-/// Works as the client with this index, on one connection after the other, until its task is
-/// aborted. The publishers have the first indexes.
+/// Runs the publisher or consumer with this index until its task is aborted, and reconnects
+/// whenever its connection fails. The publishers have the first indexes.
 pub(super) async fn run(shared: Arc<Shared>, index: u32) {
     let options = &shared.options;
     let mut application = Application::new(&shared, index);
@@ -111,7 +115,8 @@ struct Application<'a> {
     connection_count: u32,
 }
 
-/// The messages of a publisher, across its connections.
+/// A publisher's rate limit and unconfirmed messages, which it keeps from one connection to the
+/// next.
 struct Outbox {
     pace: Pace,
     /// The number of distinct messages so far. They are numbered from 1.
@@ -138,8 +143,10 @@ impl<'a> Application<'a> {
         }
     }
 
-    /// Connects to the node at `uri`, and publishes or consumes there. Returns `Ok` when it is time
-    /// to return to the client's own node, and an error if the connection fails.
+    /// Connects to the node at `uri`, and publishes or consumes there. If the client has failed
+    /// over to this node, `repairs_at_failover` is the number of faults repaired so far. Returns
+    /// `Ok` once another fault is repaired, so that the client returns to its original node. Fails
+    /// if the connection fails.
     async fn work_on_node(
         &mut self,
         uri: &Uri,
@@ -148,7 +155,7 @@ impl<'a> Application<'a> {
         let options = &self.shared.options;
         let is_publisher = self.index < options.publishers;
 
-        // AMQP 1.0 and STOMP replace these while they connect.
+        // These are the values for AMQP 0-9-1. AMQP 1.0 and STOMP replace them below.
         let mut template = None;
         let mut sender = Sender::Amqp091;
         let mut receiver = None;
@@ -201,7 +208,8 @@ impl<'a> Application<'a> {
     }
 }
 
-/// The record of a delivery with this body. `filler` is what an undamaged body ends with.
+/// Builds the history's record of a delivery with this body. `filler` is the expected content of an
+/// undamaged body, after the key at its start.
 pub(super) fn receipt(body: &[u8], filler: &[u8], redelivered: bool) -> Receipt {
     Receipt {
         key: key_of_body(body, filler),
@@ -221,22 +229,25 @@ fn key_of_body(body: &[u8], filler: &[u8]) -> Key {
     }
 }
 
-/// A client on one connection. It works until that fails or it is time to return to the client's
-/// own node.
+/// A publisher or consumer on one connection. It works until the connection fails, or until it is
+/// time to return to its original node after a failover.
 pub(super) struct Client<'a> {
     pub(super) shared: &'a Shared,
-    /// The position of the client's [`ClientStatus`], and a publisher's id.
+    /// The position of the client's [`ClientStatus`] in the shared state. For a publisher it is
+    /// also its id in the history.
     pub(super) index: u32,
     pub(super) queue: u32,
     pub(super) connection: Connection,
     /// The number of this connection among the client's, which the history calls its channel.
     pub(super) channel: u32,
-    /// If the client has failed over: the number of faults that were repaired before.
+    /// The number of faults that had been repaired when the client failed over to this node. `None`
+    /// if this is its original node.
     repairs_at_failover: Option<u32>,
 }
 
 impl Client<'_> {
-    /// Whether the client has failed over, and a fault has been repaired since.
+    /// Whether the client should return to its original node: it has failed over, and a fault has
+    /// been repaired since.
     pub(super) fn should_return_home(&self) -> bool {
         self.repairs_at_failover
             .is_some_and(|repairs| repairs != self.shared.state.lock().repaired_faults)

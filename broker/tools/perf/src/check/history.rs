@@ -7,8 +7,8 @@
 //! - no attempt, confirmed or not, is delivered twice without the redelivered flag;
 //! - first deliveries to a consumer follow the publish order of each channel;
 //! - messages that were sent only once also keep their order across a publisher's channels;
-//! - with message groups, these orders hold for each key. And in a channel's order, no delivery to
-//!   any consumer goes back, not even a redelivery;
+//! - with message groups, these orders hold for each key. In addition, within a channel and key, no
+//!   message is delivered to any consumer after a later one, not even as a redelivery;
 //! - nothing arrives that was not sent.
 
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use crate::report::grouped;
 #[cfg(test)]
 mod tests;
 
-/// How many violations an account spells out.
+/// How many violations are printed individually below the table of counts.
 const VIOLATIONS_SHOWN: usize = 10;
 
 /// One publish attempt.
@@ -33,7 +33,8 @@ pub struct Sending {
     pub confirmed: bool,
 }
 
-/// A publisher's id and the zero-based index of one of its publish attempts.
+/// Identifies a publish attempt: the publisher's id, and the zero-based index of the attempt among
+/// that publisher's.
 pub type Key = (u32, u64);
 
 /// The record of one delivery to a consumer.
@@ -51,11 +52,11 @@ pub struct History {
     /// Each consumer's deliveries, in arrival order. A consumer that reconnects counts as a new
     /// one.
     pub receipts: Vec<Vec<Receipt>>,
-    /// The number of message groups in strict order, which each publisher's attempts use in turn; 0
-    /// without them.
+    /// The number of message groups, within each of which the order is strict. A publisher's
+    /// attempts are assigned to the groups round-robin. 0 if the run has no message groups.
     pub message_groups: u64,
-    /// With message groups: the deliveries to all consumers in arrival order, each with its
-    /// consumer.
+    /// Only with message groups: the deliveries to all consumers in arrival order, each with its
+    /// consumer's index in `receipts`.
     pub arrivals: Vec<(usize, Key)>,
 }
 
@@ -66,7 +67,8 @@ pub enum Violation {
     Lost(Key),
     /// Delivered again without the redelivered flag.
     Duplicate(Key),
-    /// The consumer got a delivery of `late` after `after`, although `late` was published first.
+    /// The consumer received the attempt `late` after the attempt `after`, although `late` was
+    /// published first.
     Order {
         consumer: usize,
         late: Key,
@@ -161,7 +163,8 @@ struct AttemptState {
     sending: Sending,
     /// Whether there was no other attempt for the same message.
     is_only_attempt: bool,
-    /// The last consumer that got it.
+    /// The index of a consumer that has received this attempt: the last one of those checked so
+    /// far. `None` if none has.
     consumer: Option<usize>,
     /// Whether it was delivered without the redelivered flag.
     is_delivered_unflagged: bool,
@@ -174,12 +177,14 @@ type Attempts = BTreeMap<u32, Vec<AttemptState>>;
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Sequence {
     publisher: u32,
-    /// `None` stands for the messages that were sent only once, on whichever channel.
+    /// The publisher's channel. `None` is the sequence of the messages that were sent only once, on
+    /// whichever channel.
     channel: Option<u32>,
     message_group: u64,
 }
 
-/// Finds deliveries that are out of order, by keeping the highest attempt of each [`Sequence`].
+/// Finds deliveries that are out of order, by keeping the highest attempt index that was delivered
+/// in each [`Sequence`].
 struct OrderTracker {
     /// The number of message groups, which is 1 in a run without them.
     group_count: u64,
@@ -251,8 +256,9 @@ fn check_consumer(
             continue;
         }
 
-        // A history does not say which of two consumers got a message first, so one of them may
-        // lack the flag.
+        // The history does not say which of two consumers got a message first. So one delivery
+        // without the redelivered flag is allowed, even if a flagged one to another consumer was
+        // checked before it.
         let is_duplicate = attempt.is_delivered_unflagged || had_it_before;
         attempt.is_delivered_unflagged = true;
         if is_duplicate {
@@ -280,8 +286,8 @@ fn find_attempt(attempts: &mut Attempts, key: Key) -> Option<&mut AttemptState> 
     attempts.get_mut(&publisher)?.get_mut(index)
 }
 
-/// Checks that within a message group no delivery to any consumer goes back in its channel's order,
-/// not even a redelivery.
+/// Checks the order within each message group, across all consumers: no message may be delivered
+/// after a later one of the same group and channel, not even as a redelivery.
 fn check_message_group_order(history: &History, account: &mut Account) {
     let mut order = OrderTracker::new(history);
     for &(consumer, key) in &history.arrivals {

@@ -2,9 +2,12 @@
 //! subscriber.
 //!
 //! After a reconnect, a publisher repeats its unfinished PUBLISH and PUBREL packets with their
-//! packet ids, and a subscriber neither subscribes again nor forgets a packet id (MQTT 5, section
-//! 4.4). With QoS 1 a repeated PUBLISH is a new attempt in the history. With QoS 2 it is the same
-//! attempt, and no delivery counts as flagged: any second one is a violation.
+//! packet ids. A subscriber does not subscribe again, and remembers the packet ids that it has
+//! received (MQTT 5, section 4.4).
+//!
+//! With QoS 1, a repeated PUBLISH is a new publish attempt in the history. With QoS 2 it is the
+//! same attempt, and no delivery counts as a flagged redelivery, so any second delivery is a
+//! violation.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,7 +19,8 @@ use super::{SILENCE_MAX, Shared, history::Sending};
 use crate::mqtt::{self, Answer, id_of, put_ack, set_id};
 use crate::{Error, Options, meter::now_ns, pace::Pace, template::filler, unexpected, uri::Uri};
 
-/// CONNACK may have to wait until the session's last connection is given up.
+/// The time limit for CONNACK. It is long, because the broker may first have to give up on the
+/// session's previous connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The DUP flag in the first byte of a PUBLISH.
@@ -63,7 +67,8 @@ impl Session {
     /// Connects to `uri` and resumes the session. Counts it as lost if the broker no longer has it.
     pub(super) async fn resume(&mut self, shared: &Shared, uri: &Uri) -> Result<Connection, Error> {
         let mut connection = self.client.open(uri).await?;
-        // CONNECT announces no keep alive, because a broker may apply that to the wait for CONNACK.
+        // The client sends PINGREQ although CONNECT has announced no keep alive. With a keep alive,
+        // a broker might time the client out while it still waits for CONNACK.
         connection
             .socket
             .start_heartbeats(&mqtt::PINGREQ, SILENCE_MAX / 4, Some(SILENCE_MAX));
@@ -113,7 +118,8 @@ impl Session {
                 first_unsent = message + 1;
                 self.message_count = self.message_count.max(message + 1);
 
-                // With QoS 2 the broker must drop a repeated PUBLISH, so that is no new attempt.
+                // With QoS 2 the broker must drop a repeated PUBLISH, so the repetition is not
+                // recorded as a new attempt.
                 let attempt = match previous_attempt {
                     Some(attempt) if is_exactly_once => attempt,
                     _ => {
@@ -161,7 +167,8 @@ impl Session {
                 return Err(unexpected("an acknowledgement"));
             };
 
-            // PUBCOMP reports an unknown packet id if the first PUBREL has arrived too.
+            // PUBACK or PUBREC confirms the message. The code in PUBCOMP is ignored: after a
+            // repeated PUBREL it may report an unknown packet id.
             if is_success && packet_kind != kind::PUBCOMP {
                 sendings[attempt].confirmed = true;
                 status.on_progress();

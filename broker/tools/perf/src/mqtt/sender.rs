@@ -1,4 +1,5 @@
-//! A publisher's side of MQTT.
+//! The state of an MQTT publisher. With `--ahead N`, it stays at most N messages ahead of what its
+//! subscribers have received.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,8 +11,8 @@ use warren_mqtt::codec::{Qos, kind};
 use super::{Answer, Client, id_of, put_ack, set_id, template};
 use crate::{Error, Options, template::Template, unexpected};
 
-/// For each publisher, the deliveries of its messages so far. Subscribers count them only for
-/// `--ahead`.
+/// For each publisher, how many deliveries of its messages the subscribers have received. They only
+/// count these with `--ahead`, which limits how far a publisher runs ahead of them.
 pub(crate) type Arrivals = Arc<[Arrived]>;
 
 #[derive(Default)]
@@ -23,12 +24,14 @@ pub(crate) struct Arrived {
 pub(crate) struct Sender {
     client: Client,
     qos: Qos,
-    /// The numbers of messages that were sent, and that the server has finished with.
+    /// The number of messages sent so far.
     sent: u64,
+    /// The number of messages that the server has finally acknowledged or refused.
     finished: u64,
     index: usize,
     arrivals: Arrivals,
-    /// `--ahead`, and the number of subscribers that get each message.
+    /// The value of `--ahead`, and the number of subscribers that get each message. `None` without
+    /// that option.
     ahead: Option<(u64, u64)>,
 }
 
@@ -70,18 +73,21 @@ impl Sender {
             .saturating_sub(self.sent)
     }
 
+    /// The total number of messages that `--ahead` allows this publisher to have sent by now.
     fn ahead_end(&self) -> u64 {
         let arrived = || self.arrivals[self.index].count.load(Ordering::Relaxed);
         self.ahead
             .map_or(u64::MAX, |(ahead, copies)| ahead + arrived() / copies)
     }
 
-    /// Returns when `--ahead` may allow more messages.
+    /// Waits until a subscriber has received another of this publisher's messages, so that
+    /// `--ahead` may allow more.
     pub(crate) async fn arrival(&self) {
         self.arrivals[self.index].risen.notified().await;
     }
 
-    /// Gives the copy of a template the next packet id.
+    /// Counts a message as sent. With QoS 1 or 2, also writes the next packet id into `packet`, a
+    /// PUBLISH that was just copied from its template.
     pub(crate) fn number(&mut self, packet: &mut [u8]) {
         if self.qos != Qos::AtMostOnce {
             set_id(packet, self.sent);
@@ -89,8 +95,9 @@ impl Sender {
         self.sent += 1;
     }
 
-    /// Tells `confirm` the tag of each message that the server has finished with, and whether it
-    /// was accepted. With QoS 2 that is at PUBCOMP.
+    /// Handles the acknowledgements that the socket has read. Calls `confirm` with the tag of each
+    /// message whose exchange of packets is complete, and whether it was accepted. With QoS 2, an
+    /// accepted message is complete at PUBCOMP.
     pub(crate) fn read(
         &mut self,
         socket: &mut Socket,
@@ -110,8 +117,8 @@ impl Sender {
     }
 }
 
-/// The tag in the publisher's window of the latest of `sent` messages with this packet id; 0 if
-/// there is none.
+/// Converts a packet id, which wraps around, to the message's tag, which counts from 1. Takes the
+/// latest of the `sent` messages that has this id, and returns 0 if there is none.
 pub(super) fn tag(sent: u64, id: u16) -> u64 {
     let ids = u64::from(u16::MAX);
     let later = (u64::from(id_of(sent)) + 2 * ids - 1 - u64::from(id)) % ids;

@@ -1,5 +1,4 @@
-//! One connection that subscribes. If the server ends it, the subscriber counts that and connects
-//! again.
+//! One MQTT subscriber. If it loses its connection, it counts the loss and connects again.
 
 use std::sync::atomic::Ordering;
 
@@ -10,7 +9,8 @@ use crate::connection::{self, Stop};
 use crate::meter::{Meter, MetricGroup, now_ns};
 use crate::{Error, Options, template::origin_of};
 
-/// Works as consumer number `index` until told to stop. Drops `ready` at the first SUBACK.
+/// Runs the MQTT subscriber with this consumer index until `stop` fires. Drops `ready` at the first
+/// SUBACK, to signal that it is subscribed.
 pub(crate) async fn run(
     options: Options,
     index: u32,

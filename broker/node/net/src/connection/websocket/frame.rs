@@ -64,7 +64,7 @@ impl Violation {
     }
 }
 
-/// Reads a client's frames, however their bytes are cut.
+/// Parses a client's WebSocket frames, no matter how their bytes are split across reads.
 #[derive(Default)]
 pub(super) struct Reader {
     /// An incomplete frame header or control frame.
@@ -75,7 +75,7 @@ pub(super) struct Reader {
     mask: [u8; MASK_LEN],
     /// The last data frame was not the final one of its message.
     is_fragmented: bool,
-    /// The payload of the latest ping that has no answer yet. Earlier ones need none.
+    /// The payload of the latest ping that has no answer yet. Earlier pings need no answer.
     pub(super) ping: Option<Vec<u8>>,
     /// A pong has arrived since this flag was last cleared.
     pub(super) has_pong: bool,
@@ -132,7 +132,8 @@ impl Reader {
         len
     }
 
-    /// Acts on `held`, which is a data frame's header or a whole control frame.
+    /// Handles the frame start that was collected in `held`: begins a data frame's payload after
+    /// its header, or acts on a whole control frame.
     fn begin_frame(&mut self, accepts_text: bool) -> Result<(), Violation> {
         let is_final = self.held[0] & FINAL != 0;
         // The reserved bits stay in the opcode, so a frame that has one matches no known opcode.
@@ -166,7 +167,8 @@ impl Reader {
 }
 
 /// How many bytes of a frame are needed to act on it: a data frame's header, or a whole control
-/// frame. While `held` has fewer than the frame's first two bytes, the answer is two.
+/// frame. `held` is the part of the frame that has arrived. While that is less than two bytes, the
+/// answer is two.
 fn frame_start_len(held: &[u8]) -> Result<usize, Violation> {
     let [first, second, ..] = *held else {
         return Ok(FIXED_HEADER_LEN);

@@ -1,6 +1,9 @@
 //! Decides who handles a message for an actor: the actor, or the sender's thread, which saves a
 //! wake-up.
 //!
+//! The *inline queue* holds the messages that a sender's thread is to handle. A *job* is that
+//! thread's attempt to handle them, which it makes after the event that it is handling.
+//!
 //! ```text
 //!            short, and the mailbox is empty
 //! send ──┬─────────────────────────────────▶ inline queue ──▶ the sender's job ──┐
@@ -28,7 +31,8 @@ use warren_directory::mailbox::Refused;
 
 use crate::queue::SendMode;
 
-/// The capacity of the inline queue, and the most messages that one job handles.
+/// The capacity of the inline queue, and so the most messages that a sender's thread handles for
+/// the actor in one go.
 const INLINE_MESSAGES_MAX: usize = 4;
 
 /// The actor's mailbox, together with the types that a [`Bypass`] in front of it works with.
@@ -72,7 +76,7 @@ impl<T> Lock<T> for parking_lot::Mutex<T> {
     }
 }
 
-/// What a job does with the actor's state, on the sender's thread.
+/// How a sender's thread handles messages in place of the actor, with the actor's state.
 pub(super) trait InlineHandler<M: ActorMailbox> {
     /// Whether this thread may handle the next message. If not, the actor gets it.
     fn may_handle(&self, state: &M::State) -> bool;
@@ -94,7 +98,7 @@ pub(super) struct Bypass<M: ActorMailbox> {
 
 /// The messages that were sent and are not being handled yet.
 struct Queues<T> {
-    /// The messages that wait for a job. Empty unless `in_mailbox` is 0.
+    /// The messages that wait to be handled by a sender's thread. Empty unless `in_mailbox` is 0.
     inline: VecDeque<T>,
     /// The number of messages in the mailbox, including one that the actor has taken out but has
     /// not locked the state for.
@@ -104,7 +108,8 @@ struct Queues<T> {
 }
 
 impl<M: ActorMailbox> Bypass<M> {
-    /// Starts without a state. Until the actor sets one, all messages end up in the mailbox.
+    /// Creates a bypass without the actor's state. Until the actor sets the state, all messages end
+    /// up in the mailbox.
     pub(super) fn new(mailbox: M) -> Self {
         let queues = Queues {
             inline: VecDeque::new(),
@@ -118,7 +123,8 @@ impl<M: ActorMailbox> Bypass<M> {
         }
     }
 
-    /// Puts a message into the inline queue if possible, and otherwise into the mailbox.
+    /// Puts a message into the inline queue, for the sender's thread to handle, if possible.
+    /// Otherwise puts it into the actor's mailbox.
     ///
     /// `schedule_job` is only called if the inline queue can take the message. By returning true,
     /// it promises that [`Bypass::run_job`] will be called after this function has returned.
@@ -164,8 +170,8 @@ impl<M: ActorMailbox> Bypass<M> {
         }
     }
 
-    /// Handles messages of the inline queue, unless the state is locked or absent. Returns whether
-    /// the state lacks a timer afterwards.
+    /// Handles messages of the inline queue on the calling thread, unless the actor's state is
+    /// locked or absent. Returns whether the actor must start a timer afterwards.
     fn try_handle_inline(&self, handler: &impl InlineHandler<M>) -> bool {
         let Some(mut guard) = self.state.try_lock() else {
             return false;

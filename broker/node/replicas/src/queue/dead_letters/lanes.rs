@@ -1,8 +1,10 @@
 //! Decides which dead letter goes to which target next, and when a dead letter may leave its queue.
 //!
-//! Each target has a *lane*: the numbers of the dead letters that it has yet to get, and a window
-//! for those that it has not answered. So a target that is slow, full or down holds up only its own
-//! lane, and what waits takes no body's memory.
+//! A *dead letter* is a dead-lettered message that its queue keeps until it has been forwarded, and
+//! its *targets* are the queues that it is routed to. Each target has a *lane*: the numbers of the
+//! dead letters that it has yet to get, and a window for the copies that it has not answered. So a
+//! target that is slow, full or down holds up only its own lane, and waiting dead letters keep no
+//! message bodies in memory.
 //!
 //! Invariant: a dead letter is done only when each of its targets has taken it, has refused it for
 //! good, or is deleted.
@@ -14,12 +16,13 @@ use warren_cluster::GroupId;
 use warren_machines::base::Bounds;
 use warren_proto::record::{Exit, NumberRange};
 
-/// The first pause of a lane whose target takes nothing. Each further pause is twice as long.
+/// The first pause before dead letters are resent to a target queue that has not accepted them.
+/// Each further pause is twice as long.
 const PAUSE_MIN_MS: u64 = 10;
-/// The longest pause of a lane whose target takes nothing.
+/// The longest pause before dead letters are resent to a target queue that has not accepted them.
 const PAUSE_MAX_MS: u64 = 1_000;
-/// The shortest time for which a target that does not answer may keep the memory that other targets
-/// wait for.
+/// The shortest time that a target queue gets to answer its copies of dead letters, while other
+/// targets wait for the memory that those copies take.
 pub(super) const ANSWER_TIMEOUT_MS: u64 = 1_000;
 
 /// What has become of a dead letter's copy.
@@ -41,14 +44,14 @@ pub(super) struct LetterCopy {
     pub(super) target: GroupId,
 }
 
-/// The lanes of all targets of one queue's dead letters.
+/// The send queues of one queue's dead letters: one lane for each target queue.
 #[derive(Default)]
 pub(super) struct Lanes {
     bounds: Bounds,
     lanes: BTreeMap<GroupId, Lane>,
     /// The dead letters that are in a lane, by their numbers.
     letters: BTreeMap<u64, Letter>,
-    /// The next copy of each lane that may send.
+    /// The next copy to send, for each lane that is neither paused nor at the limit of its window.
     sendable: BTreeSet<LetterCopy>,
     /// The end of the pause and the target of each paused lane.
     paused: BTreeSet<(u64, GroupId)>,
@@ -60,18 +63,19 @@ pub(super) struct Lanes {
     pub(super) to_reroute: RangeSet<u64>,
 }
 
-/// A dead letter that is in at least one lane.
+/// A dead letter that at least one target queue has yet to get or to answer.
 struct Letter {
     /// The number of lanes that still have the dead letter.
     lane_count: u32,
-    /// The reason with which it leaves the queue, according to the answers so far.
+    /// The reason with which the dead letter leaves its queue, according to the answers so far.
     exit: Option<Exit>,
     is_at_least_once: bool,
-    /// Whether its bindings have changed, so that it may have other targets.
+    /// Whether the bindings have changed since the dead letter was routed, so that it may have
+    /// other targets now.
     is_misrouted: bool,
 }
 
-/// The dead letters for one target.
+/// The dead letters that wait for one target queue, and the flow control for sending them.
 #[derive(Default)]
 struct Lane {
     /// The numbers of the dead letters that have yet to be sent.
@@ -127,7 +131,8 @@ impl Lanes {
         }
     }
 
-    /// Puts a dead letter into the lanes of its targets, of which there is at least one.
+    /// Queues the dead letter `id` for each of its target queues, of which there must be at least
+    /// one.
     pub(super) fn add(&mut self, id: u64, targets: &[GroupId], is_at_least_once: bool) {
         assert!(!targets.is_empty(), "a dead letter in lanes has a target");
         let letter = Letter {
@@ -146,17 +151,18 @@ impl Lanes {
         }
     }
 
-    /// Whether the unanswered copies leave memory for another one.
+    /// Whether the copies that targets have not answered yet leave enough memory to send another
+    /// one.
     pub(super) fn has_room(&self) -> bool {
         self.unanswered_bytes < 2 * self.bounds.window_bytes as usize
     }
 
-    /// A copy of the oldest dead letter that a lane may send now.
+    /// The oldest dead letter that may be sent to one of its target queues now, with that target.
     pub(super) fn next_copy(&self) -> Option<LetterCopy> {
         self.sendable.first().copied()
     }
 
-    /// A copy of the dead letter `id` that a lane may send now.
+    /// A target queue to which the dead letter `id` may be sent now, as the copy for that target.
     pub(super) fn next_copy_of(&self, id: u64) -> Option<LetterCopy> {
         let first_possible = LetterCopy { id, target: 0 };
         let copy = *self.sendable.range(first_possible..).next()?;
@@ -176,8 +182,8 @@ impl Lanes {
         });
     }
 
-    /// Takes a copy out of its lane without sending it. The dead letter is routed again once it has
-    /// left its other lanes.
+    /// Cancels the unsent copy of a dead letter for one target queue. The dead letter is routed
+    /// again once its other targets are done with it.
     pub(super) fn withdraw(&mut self, copy: LetterCopy) {
         let LetterCopy { id, target } = copy;
         self.update_lane(target, |lane| lane.backlog.remove(id..id + 1));
@@ -233,8 +239,8 @@ impl Lanes {
         }
     }
 
-    /// Ends the pauses that are over. A lane whose target has not answered everything yet pauses
-    /// again instead.
+    /// Resumes sending to the target queues whose pause is over. If a target has not answered
+    /// everything yet, it gets another pause instead.
     pub(super) fn resume(&mut self, has_answered_all: impl Fn(GroupId) -> bool, now_ms: u64) {
         while let Some(&(end_ms, target)) = self.paused.first()
             && end_ms <= now_ms
@@ -257,9 +263,9 @@ impl Lanes {
         self.paused.first().map(|(end_ms, _)| *end_ms)
     }
 
-    /// Returns the targets that have not answered in time. The caller should give up their copies,
-    /// which are sent again when the target answers. Each gets twice as long the next time, so that
-    /// a slow one makes progress.
+    /// Returns the target queues that have not answered in time. The caller should drop the copies
+    /// that were sent to them, which are sent again when the target answers. Each such target gets
+    /// twice as long the next time, so that a slow one makes progress.
     pub(super) fn take_overdue_targets(&mut self, now_ms: u64) -> Vec<GroupId> {
         let mut overdue = Vec::new();
         for (target, lane) in &mut self.lanes {
@@ -293,8 +299,9 @@ impl Lanes {
         self.lanes.keys().copied()
     }
 
-    /// Records that one lane is done with the dead letter `id`. `exit` is `None` if its target has
-    /// given no answer. After the last lane, the dead letter is finished or has to be routed again.
+    /// Records that one target queue is done with the dead letter `id`. `exit` is the outcome, or
+    /// `None` if that target has given no answer. After its last target, the dead letter is
+    /// finished or has to be routed again.
     fn leave_lane(&mut self, id: u64, exit: Option<Exit>) {
         let letter = self.letters.get_mut(&id);
         let letter = letter.expect("a dead letter in a lane has a record");

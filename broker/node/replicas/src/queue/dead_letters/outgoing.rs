@@ -1,5 +1,6 @@
-//! Builds the message that is sent for a dead letter: its new routing keys, and its deaths. Also
-//! undoes that, for a replay. The publisher's properties and body stay as they are.
+//! Builds the message that is sent for a dead letter: its new routing keys, and its *deaths*, which
+//! are the entries of its `x-death` header. Also undoes that when an operator replays the message.
+//! The publisher's properties and body stay as they are.
 //!
 //! As in RabbitMQ 4, a message has one death for each queue and reason, the latest first. If it is
 //! dead-lettered again for the same reason in the same queue, that death moves to the front and its
@@ -17,10 +18,11 @@ use warren_proto::queue::Death;
 use warren_proto::record::{Publish, Stored, put_short_string, short_strings};
 use warren_session::session::deferred::OwnedPublish;
 
-/// This many bytes of a message's properties and routing keys count as one step of work.
-/// Annotations are encoded more compactly, so each of their bytes counts as one.
+/// This many bytes of a message's properties and routing keys count as one step in the estimate of
+/// routing work. Annotations are encoded more compactly, so each of their bytes counts as one step.
 const BYTES_PER_STEP: usize = 4;
-/// The steps for each additional routing key, which is copied several times.
+/// The estimated work, in routing steps, for each additional routing key, which is copied several
+/// times.
 const STEPS_PER_KEY: usize = 16;
 
 /// The message to send for a dead letter.
@@ -30,8 +32,8 @@ pub(super) struct OutgoingMessage<'a> {
     pub(super) message: Message<'a>,
     /// All routing keys. Consumers see only the first.
     pub(super) routing_keys: Vec<String>,
-    /// The keys that a bridge has given the message. They are used if those from its source queue
-    /// lead nowhere.
+    /// The routing keys that a bridge (a shovel or a federation link) has given the message. They
+    /// are used if the keys that the message had in its source queue lead nowhere.
     pub(super) fallback_keys: Option<Vec<String>>,
     /// The number of the message's own routing keys, even if `x-dead-letter-routing-key` replaces
     /// them.
@@ -43,8 +45,9 @@ pub(super) struct OutgoingMessage<'a> {
 }
 
 impl<'a> OutgoingMessage<'a> {
-    /// Builds the message for a dead letter that has died in `queue` and leaves by `route`. Returns
-    /// `None` if the payload is not a valid message.
+    /// Builds the message to send for a message that was dead-lettered in `queue`, and adds that
+    /// event to its `x-death` history. `route` has the dead-letter routing key, if there is one.
+    /// Returns `None` if the payload is not a valid message.
     pub(super) fn from_dead_letter(
         queue: &str,
         letter: &DeadLetter,
@@ -118,9 +121,9 @@ impl<'a> OutgoingMessage<'a> {
         })
     }
 
-    /// Builds the outgoing copy of a hidden queue's message: the published message. One whose delay
-    /// has passed is annotated so that it is not delayed again. Returns `None` if the payload is
-    /// not a valid message.
+    /// Builds the message that a hidden queue, such as that of a delayed exchange, forwards: the
+    /// message as it was published. If it `was_delayed`, it is annotated so that it is not delayed
+    /// again. Returns `None` if the payload is not a valid message.
     pub(super) fn as_published(payload: &'a Bytes, was_delayed: bool) -> Option<Self> {
         let mut message = Message::read(payload).ok()?;
         let properties = message.properties().unwrap_or_default();
@@ -192,22 +195,23 @@ impl<'a> OutgoingMessage<'a> {
         latest.count > 1 || deaths.next().is_some()
     }
 
-    /// The message's deaths since a consumer last rejected it or an operator replayed it, the
-    /// latest first.
+    /// The entries of the message's `x-death` history since a consumer last rejected it or an
+    /// operator replayed it, the latest first.
     fn automatic_deaths(&self) -> impl Iterator<Item = &Death> {
         let deaths = self.message.annotations.deaths.iter();
         deaths.take_while(|death| death.reason != Reason::Rejected.name() && !death.is_replayed)
     }
 }
 
-/// A stored message as it was first published, except that it keeps its deaths. They are marked as
-/// replayed, so that the message may pass through the same queues again.
+/// A dead-lettered message that an operator replays. It is as it was first published, except that
+/// it keeps its `x-death` entries. Those are marked as replayed, so that the message may pass
+/// through the same queues again.
 pub struct Revived(OwnedPublish);
 
 impl Revived {
-    /// Prepares the message in a publish payload for the queue `target`. It gets its expiration
-    /// back only for the queue in which it first died: another queue might drop it for good.
-    /// Returns `None` if the payload is not a message.
+    /// Prepares the message in a publish payload for its replay to the queue `target`. The message
+    /// gets its expiration back only if it was first dead-lettered in `target`: another queue might
+    /// drop it for good. Returns `None` if the payload is not a message.
     pub fn new(payload: &Bytes, target: &str) -> Option<Self> {
         let mut message = Message::read(payload).ok()?;
         let mut stored = message.stored;
@@ -259,9 +263,9 @@ impl Revived {
     }
 }
 
-/// The deaths that a message has had so far. It has none if a client or an exchange's history has
-/// sent it to this queue, whatever its headers say. A dead letter that a client has published again
-/// keeps them only through a delayed exchange.
+/// The `x-death` entries that a message has collected so far. It has none if a client or an
+/// exchange's history has sent it to this queue, whatever its headers say. So a dead letter that a
+/// client publishes again keeps its entries only if it passes through a delayed exchange.
 fn earlier_deaths(message: &Message<'_>, headers: &Table) -> Vec<Death> {
     if message.stored.origin.is_none() {
         Vec::new()

@@ -1,4 +1,6 @@
-//! Finds the targets of a dead letter, or the reason why it has none.
+//! Finds the target queues of a dead letter, or the reason why it has none. A *dead letter* is a
+//! message that its queue keeps until it has been forwarded, and a message *dies* when it is
+//! dead-lettered.
 
 use bytes::Bytes;
 use warren_cluster::{GroupId, NodeId};
@@ -10,21 +12,24 @@ use warren_session::session::deferred::OwnedPublish;
 
 use super::outgoing::OutgoingMessage;
 
-/// A dead letter that is ready to be sent, or to wait or leave for lack of a target.
+/// The result of routing a dead letter: the message to send, and its target queues or the reason
+/// why it has none.
 pub(super) struct Routed {
     /// Identifies the dead letter, so that its targets can detect duplicates.
     pub(super) origin: Origin,
     pub(super) message: OwnedPublish,
     /// The groups of the target queues: at least one, ascending.
     pub(super) targets: Result<Vec<GroupId>, Unrouted>,
-    /// Whether a target was left out because the message would go round for ever.
+    /// Whether a target queue was left out because sending the message there would close a
+    /// dead-letter cycle.
     pub(super) closes_cycle: bool,
     pub(super) is_at_least_once: bool,
     /// The message's TTL if the target is an ordinary queue.
     pub(super) ttl_ms: Option<u64>,
     /// The message's delay if the target belongs to a delayed exchange.
     pub(super) delay_ms: Option<u64>,
-    /// The message's number as a broadcast, if its targets share it.
+    /// The number that identifies the message as one that its target queues share (a broadcast), if
+    /// it is one.
     pub(super) broadcast: Option<u64>,
     /// The cost of building and routing the message, in routing steps.
     pub(super) steps: u32,
@@ -45,21 +50,22 @@ pub(super) enum Unrouted {
 struct Router<'a> {
     /// The queue that holds the dead letter.
     queue: &'a Queue,
-    /// The name of the queue in which the message has died.
+    /// The name of the queue in which the message was dead-lettered.
     died_in: &'a str,
     letter: &'a DeadLetter,
     origin: Origin,
     payload: &'a Bytes,
     catalog: &'a Catalog,
     node: NodeId,
-    /// False for a message that a hidden queue only sends on, such as a delayed one.
+    /// Whether the message was really dead-lettered. False for a message that a hidden queue only
+    /// forwards, such as a delayed one.
     has_died: bool,
     is_at_least_once: bool,
 }
 
 impl Routed {
-    /// Routes the dead letter of `queue` that `origin` names, on `node`. Returns `None` if the
-    /// machine does not have it, or if the payload is not a message.
+    /// Routes the dead letter that `origin` identifies in `queue`. `node` is this node. Returns
+    /// `None` if the machine does not have that dead letter, or if the payload is not a message.
     pub(super) fn new(
         queue: &Queue,
         machine: &dyn MessageMachine,
@@ -86,8 +92,9 @@ impl Routed {
         };
         let routed = router.route(stored_route)?;
 
-        // If the route from the time of the death leads nowhere, the queue's current one is tried.
-        // So an operator can correct a policy that has named the wrong exchange or key.
+        // If the exchange and key that applied when the message was dead-lettered lead nowhere, the
+        // queue's current ones are tried. So an operator can correct a policy that has named the
+        // wrong exchange or key.
         let current_route = machine.base().config.route();
         let has_other_route = current_route.exchange.is_some() && current_route != *stored_route;
         if routed.targets != Err(Unrouted::AwaitsBindings) || !has_other_route {
@@ -186,18 +193,20 @@ impl Router<'_> {
         })
     }
 
-    /// Whether `target` is the protocol's store that the message is leaving.
+    /// Whether `target` is the very queue that the message is leaving, and that queue is a
+    /// protocol's store, such as the MQTT store.
     fn is_source_store(&self, target: &Queue) -> bool {
         target.purpose == Purpose::Store && target.group == self.queue.group
     }
 
-    /// Whether `target` needs no copy: a store has given what it sends on to its own subscribers
-    /// already.
+    /// Whether `target` needs no copy, because it is the protocol's store that forwards the
+    /// message, and has already given it to its own subscribers.
     fn has_message(&self, target: &Queue) -> bool {
         !self.has_died && self.is_source_store(target)
     }
 
-    /// Whether the message would go round for ever if it were sent to `target`.
+    /// Whether sending the message to `target` would close a dead-letter cycle, so that it would
+    /// circulate forever.
     fn would_close_cycle(&self, outgoing: &OutgoingMessage<'_>, target: &Queue) -> bool {
         if self.is_source_store(target) {
             outgoing.has_died_before()

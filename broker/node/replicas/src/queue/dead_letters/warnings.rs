@@ -1,5 +1,6 @@
 //! Warns when a queue drops messages or cannot route its dead letters, which its user may not
-//! expect. The exact counts are in the queue's balance.
+//! expect. The exact counts are in the queue's balance, which accounts for how each message has
+//! left.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +54,8 @@ impl Warnings {
             }
             Exit::Refused => "a queue that is full has refused these dead letters",
             Exit::NoRoute if queue.is_delay() => "their delay is over, and no binding matches",
-            // What a store sends on often has no subscriber.
+            // A message that a protocol's store forwards often has no subscriber, which is no
+            // reason for a warning.
             Exit::NoRoute if queue.purpose != Purpose::Store => {
                 "the exchange for these dead letters leads to no queue"
             }

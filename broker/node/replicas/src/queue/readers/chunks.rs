@@ -1,8 +1,9 @@
 //! Chunks for the readers of the stream protocol. A chunk has consecutive offsets, and costs one
 //! credit.
 //!
-//! The entries of bundles are copied as they are, and other messages are converted. A chunk joins
-//! log entries while the reader is behind, and never waits for more.
+//! The entries of bundles (messages that were published together through the stream protocol) are
+//! copied as they are, and other messages are converted. While the reader is behind, a chunk
+//! combines messages from several log entries, but it never waits for more messages.
 
 use bytes::{Bytes, BytesMut};
 use warren_machines::base::Effect;
@@ -19,7 +20,7 @@ const TIME_SPREAD_MS: u64 = 100;
 /// The most entries of a reader's first chunk. Each further chunk may have twice as many, as
 /// RabbitMQ's do under load. So a client that gives little credit gets few messages at first.
 const FIRST_ENTRIES_MAX: u16 = 64;
-/// After this many doublings, [`FIRST_ENTRIES_MAX`] has reached the limit of its type.
+/// After this many doublings, [`FIRST_ENTRIES_MAX`] has reached the limit of a `u16`.
 const DOUBLINGS_MAX: u64 = 10;
 /// Copying this many bytes into a chunk costs as much of the read budget as reading one byte.
 const COPIES_PER_READ: usize = 8;
@@ -30,7 +31,8 @@ pub(super) struct Chunk {
     head: ChunkHead,
     /// The first offset that the reader wants. The chunk's first entry may begin before it.
     first_wanted: u64,
-    /// Empty, or else room for the head and then the entries.
+    /// The encoded chunk: room for its head, followed by its entries. Empty until the chunk is
+    /// begun.
     payload: BytesMut,
 }
 
@@ -142,9 +144,9 @@ impl Readers {
         reader.position = reader.position.max(cursor.end);
     }
 
-    /// The spans of a log entry from the reader's position on, or none if its filter matches none
-    /// of them. Single messages are only skipped by whole entries, because a chunk for each
-    /// matching message would be slow.
+    /// The publishes (spans) of a log entry from the reader's position on, or none if the reader's
+    /// filter matches none of them. Messages outside bundles are only skipped a whole log entry at
+    /// a time, because a chunk for each matching message would be slow.
     fn spans_for_chunks<'a>(
         &mut self,
         reader: &Reader,

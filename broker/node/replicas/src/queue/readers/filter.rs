@@ -39,7 +39,8 @@ impl Filter {
         Some(Arc::new(filter))
     }
 
-    /// Whether the filter has expressions, whose cost the client chooses.
+    /// Whether the filter has AMQP 1.0 filter expressions, which a client can make expensive to
+    /// evaluate.
     pub(super) fn has_expressions(&self) -> bool {
         self.expressions.is_some()
     }
@@ -75,7 +76,7 @@ impl Filter {
         is_match.unwrap_or(false)
     }
 
-    /// Whether a message in this span of `entry` has one of the filter's values.
+    /// Whether any message of the publish at `span` in `entry` has one of the filter's values.
     pub(super) fn has_value_in(&self, span: &Span, entry: &DecodedEntry) -> bool {
         let payload = span.payload(&entry.payload);
         let Ok(stored) = Stored::decode(&payload) else {

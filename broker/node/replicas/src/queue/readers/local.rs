@@ -1,4 +1,5 @@
-//! Reading on the replica of the session's own node, which need not lead.
+//! Local reads: a stream's consumer (a *reader*) is served by the replica on its session's own
+//! node, which need not lead.
 //!
 //! A replica has applied only committed entries, so it delivers what the leader would, as far as it
 //! has come. A follower learns of commits late, so a reader that has caught up with it moves to the
@@ -14,10 +15,11 @@ use warren_proto::queue::{LocalReadEnded, Resync, ResyncConsumer};
 
 use super::{Reader, ReaderId, Readers, StreamLog, unsolicited_reply};
 
-/// A reader with a smaller backlog, in messages, begins at the leader.
+/// A consumer with fewer messages than this left to read is served by the leader from the start,
+/// not by the replica on its own node.
 const BACKLOG_MIN: u64 = 8;
-/// How long a request waits for this replica to apply its consumer's start. After that time the
-/// session has given up.
+/// How long a request to read locally waits for this replica to apply the command that starts its
+/// consumer. After that time the session has given up.
 pub(super) const WAIT_MS: u64 = 2_000;
 
 /// In which role a replica serves a reader.
@@ -72,8 +74,9 @@ impl LocalRequests {
 }
 
 impl Readers {
-    /// Applies the waiting requests whose consumers this replica knows, and sends new readers
-    /// without a backlog here to the leader. The other requests go on waiting until they expire.
+    /// Starts or updates the local readers whose requests are waiting, if this replica knows their
+    /// consumers. A new reader with too small a backlog on this replica is redirected to the
+    /// leader. The other requests go on waiting until they expire.
     pub(super) fn admit_local_readers(
         &mut self,
         log: &impl StreamLog,
@@ -104,7 +107,8 @@ impl Readers {
 }
 
 impl Reader {
-    /// Sends the session to the leader, if it reads locally.
+    /// If this reader is served by the replica on its own node, ends that and tells its session to
+    /// continue at the leader.
     pub(super) fn end_local_read(&mut self, deliver: &mut impl FnMut(Effect, Bytes)) {
         if self.mode != Mode::Local {
             return;

@@ -1,6 +1,7 @@
-//! A leader's share of backups: it proposes the changes of their backup snapshots, reads the
-//! snapshots in parts, and releases those that nobody asks for any more. None of the state here has
-//! to survive a leader change.
+//! A queue leader's part in backups. A *backup snapshot* is the set of the queue's messages that
+//! belong to one backup. The leader proposes the commands that open, close and release such
+//! snapshots, reads the snapshots in parts, and releases those that nobody asks for any more. None
+//! of the state here has to survive a leader change.
 
 use std::task::Poll;
 
@@ -34,9 +35,10 @@ struct EncodedPart {
     record: Bytes,
 }
 
-/// How far the leader has come with a step of a backup.
+/// How far the leader has come with one request of the backup tool.
 pub(super) enum StepProgress {
-    /// The step's answer, and the encoded record of its part. That is empty if it has no part.
+    /// The answer to the request, and the encoded part of the snapshot that was read. The bytes are
+    /// empty if the answer has no part.
     Done(StepResult, Bytes),
     /// The step must be repeated when the entry at this index has been fetched.
     AwaitsEntry(u64),
@@ -55,8 +57,9 @@ impl EncodedPart {
     }
 }
 
-/// Converts the deadlines of a part's messages to the cluster's agreed time, which is `offset_ms`
-/// ahead of this queue's. The queue that they are restored into has another time than this one.
+/// Converts the deadlines of a backup part's messages from this queue's time to the cluster's
+/// agreed time, which is `offset_ms` ahead. The queue into which the messages are restored has a
+/// time of its own.
 fn convert_to_agreed_time(part: &mut Part, offset_ms: i64) {
     for message in &mut part.messages {
         let Some(state) = &mut message.state else {
@@ -72,15 +75,16 @@ fn convert_to_agreed_time(part: &mut Part, offset_ms: i64) {
 }
 
 impl QueueReplica {
-    /// Whether this replica answers the steps of backups. A deleted queue does not: the backup
-    /// learns of the deletion from the metadata.
+    /// Whether this replica answers the backup tool's requests. Only a leader does, and not if its
+    /// queue is deleted: the backup learns of the deletion from the metadata.
     pub(super) fn serves_backups(&self) -> bool {
         let is_deleted = self.machine().base().ended || self.queue.is_ended();
         self.role == Role::Leader && !self.awaits_losses() && !is_deleted
     }
 
-    /// Performs a step of the backup `id`. The answer shows a change only once it is applied, so
-    /// the backup tool repeats the step until then.
+    /// Handles one request of the backup `id`: opens, closes or releases its snapshot of the queue,
+    /// or reads a part of it. The answer shows a change only once it is applied, so the backup tool
+    /// repeats the request until then.
     pub(super) fn run_backup_step(
         &mut self,
         id: u64,
@@ -192,8 +196,8 @@ impl QueueReplica {
         }
     }
 
-    /// Whether a backup has begun to read this queue. The replica then stays awake, because finding
-    /// the reader's position again would take as long as the reading has.
+    /// Whether a backup has begun to read this queue. The replica then must not fall dormant,
+    /// because finding the backup's position again would take as long as all its reading so far.
     pub(super) fn is_being_copied(&self) -> bool {
         self.backups.values().any(|backup| backup.reader.is_some())
     }

@@ -1,5 +1,7 @@
 //! The queue's part in the repair of a damaged log. The group fetches intact copies from its peers
 //! (`cluster/src/group/repair.rs`), and the leader removes the messages that no replica has.
+//!
+//! A *hole* is a lost byte range in a log entry whose other bytes are intact.
 
 use std::ops::Range;
 
@@ -27,8 +29,8 @@ impl QueueReplica {
         result
     }
 
-    /// Tells the group's repair which nodes may hold copies of the log. It must have asked them all
-    /// before it gives an entry up.
+    /// Tells the Raft group which nodes may hold copies of its log. A repair must have asked all
+    /// those nodes before it declares an entry lost.
     pub(super) fn set_repair_holders(&mut self) {
         if !self.directory.is_up_to_date() {
             return;
@@ -82,7 +84,8 @@ impl QueueReplica {
         Ok(())
     }
 
-    /// Sets `partial_entries` to those of the `damaged` entries that can be read with holes.
+    /// Sets `partial_entries` to those of the `damaged` entries that can still be read, apart from
+    /// some lost byte ranges (holes).
     fn find_partial_entries(&mut self, damaged: &[u64]) -> Result<(), Error> {
         self.partial_entries.clear();
         let mut log = LogReader::new(&mut self.shell);
@@ -96,7 +99,8 @@ impl QueueReplica {
         log.finish()
     }
 
-    /// Logs and proposes that the messages in the `holes` of the entry at `index` are lost.
+    /// Logs an error, and proposes the command that drops the messages in the lost byte ranges
+    /// (`holes`) of the entry at `index`.
     fn propose_lost_parts(&mut self, index: u64, holes: &[Range<usize>], redelivers_settled: bool) {
         METRICS.lost_entries.inc();
         tracing::error!(
@@ -114,7 +118,8 @@ impl QueueReplica {
             .push(system(&Command::PartsLost(index, ranges.collect())));
     }
 
-    /// Logs and proposes that the entries at these indexes are lost entirely.
+    /// Logs an error, and proposes the command that drops all messages of the lost entries at these
+    /// indexes.
     fn propose_lost_entries(&mut self, indexes: &[u64], redelivers_settled: bool) {
         METRICS.lost_entries.inc_by(indexes.len() as u64);
         tracing::error!(
@@ -153,8 +158,8 @@ impl QueueReplica {
         self.pending.push(system(&Command::EntriesLost(Vec::new())));
     }
 
-    /// Whether the machine has yet to remove messages that are lost. Until then a driver must not
-    /// read the log.
+    /// Whether the state machine has yet to remove messages that this leader has found lost. Until
+    /// then, nothing may be read from the log for delivery.
     pub fn awaits_losses(&self) -> bool {
         self.losses_before.is_some()
     }

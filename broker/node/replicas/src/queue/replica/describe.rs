@@ -57,8 +57,9 @@ impl QueueReplica {
         has_just_begun && core.reaches_majority() && core.is_active()
     }
 
-    /// Reads the timestamp of the head message that had to be fetched for the last report. Its
-    /// entry may leave the cache again before the next report.
+    /// Reads the `timestamp` property of the head message, if the last statistics report had to
+    /// fetch that message from the disk. This cannot wait for the next report, because the
+    /// message's entry may have left the cache again by then.
     pub(super) fn read_awaited_head(&mut self) {
         if let Some(cache) = &mut self.head_timestamp
             && let Some(head) = cache.awaited
@@ -104,8 +105,9 @@ impl QueueReplica {
         }
     }
 
-    /// On a replica that does not lead, offers its counts to the node while the queue has no
-    /// leader. That needs no timer, because a replica without a leader gets Raft ticks.
+    /// On a replica that does not lead, offers its message counts to the node's statistics while
+    /// the queue has no leader. That needs no timer, because a replica without a leader gets Raft
+    /// ticks.
     pub(super) fn report_without_leader(&mut self, now_ms: u64) {
         let core = self.shell.core();
         let status = core.status();
@@ -151,8 +153,8 @@ impl QueueReplica {
         Some(report(self.machine(), replica))
     }
 
-    /// Whether this replica's counts may be shown. Counts that lag are better than none, but only a
-    /// voter that has caught up may call the queue empty.
+    /// Whether this replica's message counts may be shown to operators. Counts that lag are better
+    /// than none, but only a voter that has caught up may report the queue as empty.
     fn knows_counts(&self) -> bool {
         let core = self.core();
         if core.may_have_lost_log() {
@@ -183,7 +185,8 @@ impl QueueReplica {
     }
 }
 
-/// The memory of a replica with this preview, in bytes, without its machine and its entry cache.
+/// The memory of a replica in bytes, including its `preview` (the copy of its machine that runs
+/// ahead of the commit), but not the machine itself or the entry cache.
 fn replica_memory(preview: Option<&Preview>) -> u64 {
     let preview_bytes = preview.map_or(0, Preview::memory);
     (size_of::<QueueReplica>() + preview_bytes) as u64

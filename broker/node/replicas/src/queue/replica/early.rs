@@ -1,5 +1,11 @@
-//! The leader's side of early deliveries: when it keeps a [`Preview`], how it sizes its lease, and
-//! when it ends a handover.
+//! The leader's side of *early deliveries*, which are sent before the command that causes them is
+//! committed.
+//!
+//! A [`Preview`] is the leader's copy of its state machine, which applies commands before their
+//! commit. The *lease* says how many of the first ready messages the leader may deliver early. A
+//! *handover* is a new leader's search for the sessions that hold the previous leader's early
+//! deliveries. This file decides when the leader keeps a preview, how it sizes its lease, and when
+//! it ends a handover.
 //!
 //! A preview doubles the leader's index of the queue, so it exists only while a backlog is being
 //! worked off quickly or a classic queue's consumers keep up with its publishers, and only if the
@@ -17,22 +23,25 @@ use warren_proto::record::{Command, system};
 use super::QueueReplica;
 use crate::queue::Driver;
 
-/// The lease follows the demand of this period. A worker that needs longer for a message does not
-/// notice a commit.
+/// The period over which the leader measures consumers' demand, to size its lease: the number of
+/// messages that it may deliver before their commit. A consumer that needs longer than this for a
+/// message does not notice the delay of a commit.
 const PERIOD_MS: u64 = 1_000;
-/// A new preview has to copy all ready messages. So an unused one is kept for one more period for
-/// each time that the queue has this many of them.
+/// An unused preview (the leader's copy of its machine) is kept for one more period for each this
+/// many ready messages in the queue, because a new preview would have to copy them all.
 const KEPT_PERIOD_MESSAGES: u64 = 100_000;
-/// The longest time for which a handover waits for sessions on nodes that are reachable.
+/// The longest time for which a new leader waits for sessions on reachable nodes to say which
+/// uncommitted deliveries they got from the previous leader.
 const HANDOVER_MS: u64 = 5_000;
 
-/// The driver of a classic or a quorum queue, which delivers messages before their commit.
+/// The driver of a classic or a quorum queue. It lets the leader send deliveries before the
+/// commands that cause them are committed.
 #[derive(Default)]
 pub(crate) struct EarlyDeliveries {
     /// The preview's share of the node's memory budget.
     preview_memory: Option<HeldMemory>,
-    /// With a preview, when its current period began. Without one, when messages were last taken
-    /// from a backlog.
+    /// While there is a preview: when its current measuring period began. Otherwise: when messages
+    /// were last taken from a backlog.
     since_ms: u64,
     /// The committed machine's `delivered_total` when it was last read.
     delivered_total: u64,
@@ -40,7 +49,8 @@ pub(crate) struct EarlyDeliveries {
     unused_periods: u64,
     /// The confirmation of leadership that the preview waits for.
     confirmation: Option<Confirmation>,
-    /// When this leader found a handover that it has not ended yet.
+    /// Since when this leader has been waiting for sessions to report the previous leader's early
+    /// deliveries (the handover). `None` if it is not waiting.
     handover_ms: Option<u64>,
     /// Whether this leader has proposed the end of the handover. A term has only one.
     has_ended_handover: bool,
@@ -50,7 +60,7 @@ pub(crate) struct EarlyDeliveries {
 #[derive(Clone, Copy)]
 struct Confirmation {
     round: u64,
-    /// The group's time when the round began.
+    /// The group's time when the confirmation was requested.
     started_ms: u64,
 }
 
@@ -71,7 +81,8 @@ impl Driver for EarlyDeliveries {
         has_preview.then_some(self.since_ms + PERIOD_MS)
     }
 
-    /// Sends the deliveries that need not wait for their commit, and adjusts the lease.
+    /// Sends the deliveries that need not wait for their commit, and adjusts the lease that limits
+    /// how many messages may be delivered that way.
     fn work(&mut self, replica: &mut QueueReplica, now_ms: u64) -> Result<bool, Error> {
         if self.must_end_handover(replica, now_ms) {
             replica.pending.push(system(&Command::EndHandover));
@@ -146,8 +157,8 @@ impl EarlyDeliveries {
         }
     }
 
-    /// Starts a round that confirms this leader, unless one has begun within the last period.
-    /// Returns whether it did. `time_ms` is the group's time.
+    /// Asks the Raft group to confirm that this replica still leads, unless such a request from the
+    /// last period is still open. Returns whether it asked. `time_ms` is the group's time.
     fn request_confirmation(&mut self, core: &mut GroupCore<AnyMachine>, time_ms: u64) -> bool {
         if let Some(confirmation) = self.confirmation
             && time_ms < confirmation.started_ms + PERIOD_MS
@@ -196,8 +207,9 @@ impl EarlyDeliveries {
         }
     }
 
-    /// Starts a preview if the lease has to end, if a publish may find a waiting consumer, or if a
-    /// backlog is being worked off quickly. Returns whether it did.
+    /// Creates a preview, the copy of the machine that runs ahead of the commit, if one is needed:
+    /// to end the lease of a leader that is leaving, because a publish may find a waiting consumer,
+    /// or because consumers are draining a backlog quickly. Returns whether it created one.
     fn start_preview(
         &mut self,
         replica: &mut QueueReplica,
@@ -250,8 +262,9 @@ impl EarlyDeliveries {
         now_ms.abs_diff(previous_ms) < PERIOD_MS
     }
 
-    /// Whether the handover has to end without the sessions that have not answered: their nodes are
-    /// all unreachable, or its time is up. Returns true at most once.
+    /// Whether a new leader must stop waiting for the sessions that have not reported the previous
+    /// leader's early deliveries: their nodes are all unreachable, or the time is up. Returns true
+    /// at most once.
     fn must_end_handover(&mut self, replica: &QueueReplica, now_ms: u64) -> bool {
         let machine = replica.machine().expect::<QueueMachine>();
         let mut awaited_sessions = match machine.awaited_sessions() {
@@ -282,8 +295,9 @@ impl EarlyDeliveries {
 }
 
 impl QueueReplica {
-    /// Adds early deliveries to the outbox. A speculative one brings its payload along, because its
-    /// publish is not committed. The messages of the others are read from the log.
+    /// Adds deliveries to the outbox that are sent before their commit. If even the message's
+    /// publish is not committed, the delivery comes with its payload. The messages of the other
+    /// deliveries are read from the log.
     pub(super) fn send_early(&mut self, deliveries: Vec<Early>) -> Result<(), Error> {
         for (effect, payload) in deliveries {
             match payload {
@@ -294,8 +308,9 @@ impl QueueReplica {
         Ok(())
     }
 
-    /// Prepares a leader transfer: puts all early deliveries and the end of the lease into the log,
-    /// so that the next leader neither repeats a message nor marks it as redelivered.
+    /// Prepares a leader transfer: puts all deliveries that were sent before their commit into the
+    /// log, and ends the lease that allowed them. So the next leader neither repeats a message nor
+    /// marks it as redelivered.
     pub(super) fn end_early_deliveries(&mut self, now_ms: u64) -> Result<(), Error> {
         self.is_transfer_imminent = true;
         self.propose_and_perform(now_ms)?;

@@ -1,4 +1,5 @@
-//! How a replica is opened, falls dormant and wakes.
+//! How a replica is opened, falls dormant and wakes. A *dormant* replica is idle, has no actor, and
+//! is kept in memory only as a small *record*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ pub(in crate::queue) struct Leftovers {
     stream_deliveries: u64,
 }
 
-/// A dormant replica on its way to its actor.
+/// The saved state of a dormant replica that is being woken, as it is passed to the new actor.
 pub(in crate::queue) struct Waking {
     pub(in crate::queue) record: Box<Dormant>,
     pub(in crate::queue) leftovers: Option<Box<Leftovers>>,
@@ -121,8 +122,9 @@ impl QueueReplica {
         let machine = kind.new_machine(queue, &environment.directory);
         let (founders, options) = group_options(queue, environment);
 
-        // A replica that may have lost its log needs an actor if it is empty. Only the actor of a
-        // sole replica tells the operator that it has begun anew.
+        // A replica that may have lost its log must not be dormant if it is empty. It needs an
+        // actor, because only the actor of a sole replica tells the operator that the queue has
+        // restarted empty.
         let may_be_empty = !options.may_have_lost_log && queue.placement_epoch() == 0;
         let mut deadline_ms = dormant::NO_DEADLINE;
         let (group, machine) = io.load(queue.group, founders, machine, options, |core| {
@@ -248,8 +250,9 @@ impl QueueReplica {
         }
     }
 
-    /// Catches up with what has happened without this replica, and starts an election if it is its
-    /// turn.
+    /// Starts a replica that was just opened or woken. Applies any forced recovery that it has
+    /// missed, and then resumes leading, or starts an election if this replica should be the first
+    /// to campaign.
     pub(in crate::queue) fn begin(
         &mut self,
         beginning: Beginning,
@@ -290,7 +293,7 @@ impl QueueReplica {
     }
 
     /// Goes on leading in the term in which the replica fell dormant. Sessions notice nothing of
-    /// this, unless their nodes have changed meanwhile.
+    /// this, unless the state of their nodes has changed meanwhile.
     fn resume_leading(&mut self, has_doubtful_sessions: bool, now_ms: u64) {
         self.role = Role::Leader;
         self.term = self.shell.status().term;
@@ -397,8 +400,8 @@ impl QueueReplica {
     }
 
     /// Turns the replica into a dormant record. [`QueueReplica::prepare_dormancy`] must have
-    /// returned true. `changes_seen` is the number of changes of peers that the replica was told
-    /// of.
+    /// returned true. `changes_seen` is the number of changes of the peers' states that the replica
+    /// was told of.
     pub(in crate::queue) fn into_dormant(
         mut self,
         changes_seen: u64,
@@ -421,7 +424,7 @@ impl QueueReplica {
 }
 
 impl Leftovers {
-    /// Whether there is anything to keep.
+    /// Whether the dormant replica has any such extra state to keep.
     fn is_needed(&self) -> bool {
         let head_timestamp = self.head_timestamp.as_ref();
         self.driver.is_some()

@@ -51,8 +51,9 @@ impl QueueReplica {
         });
     }
 
-    /// Whether the leader may follow its clients to `node`: no operator has placed it, nothing else
-    /// is moving, and `node` has a replica that is fit to lead.
+    /// Whether leadership may move to `node`, where the queue's clients are: no operator has chosen
+    /// the queue's placement, no other move is under way, and `node` has a replica that is fit to
+    /// lead.
     fn may_move_leader_to(&self, node: NodeId) -> bool {
         let queue = &self.queue;
         let is_placed_by_operator = queue.wish().is_pinned
@@ -172,8 +173,9 @@ impl QueueReplica {
             && wanted.iter().all(|node| core.members().contains(node))
     }
 
-    /// Whether this leader's placement is at least as recent as that of every earlier leader.
-    /// Starts a read of the metadata if that is not known yet.
+    /// Whether this leader knows a placement of the queue's replicas that is at least as recent as
+    /// the one that any earlier leader knew. Starts a linearizable read of the metadata if that is
+    /// not certain yet.
     fn knows_latest_placement(&mut self, now_ms: u64) -> bool {
         let start_read = || self.metadata.ask(Change::NoOp);
         let has_read = self.placement.has_read_metadata(start_read, now_ms);

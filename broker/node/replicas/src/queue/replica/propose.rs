@@ -1,16 +1,17 @@
 //! Collects waiting batches into log entries, and decides when the leader proposes the next one.
 //!
-//! While the leader has a preview, the batches of consumers join the next entry as soon as they
-//! arrive. Their order and their time are fixed from then on, so the preview can apply them before
-//! the entry is proposed.
+//! A *preview* is a leader's copy of its state machine that applies commands before they are
+//! committed, so that deliveries can leave *early*, before the commit. While the leader has a
+//! preview, the batches of consumers join the next entry as soon as they arrive. Their order and
+//! their time are fixed from then on, so the preview can apply them before the entry is proposed.
 //!
-//! Nobody waits for the commit of settlements and gets whose deliveries leave early. They are
-//! collected for an interval, because a round of Raft for each would take most of the processor
-//! time.
+//! No client waits for the commit of a settlement (ack, nack or reject) or a `basic.get` whose
+//! deliveries leave early. Such commands are collected for an interval, because a Raft round trip
+//! for each would take most of the processor time.
 //!
-//! Nor does anybody wait for an acknowledgement while no message is ready. It is deferred, and
-//! is proposed with the next publish. A session that begins to wait for it says so with one more
-//! command.
+//! Nor does a client wait for an acknowledgement while no message is ready. Such an acknowledgement
+//! is *deferred*, and is proposed with the next publish. A session that does begin to wait for it
+//! sends one more command, which ends the deferral.
 
 use bytes::Bytes;
 use warren_cluster::group::{ProposeError, Role};
@@ -29,16 +30,18 @@ const ENTRIES_AT_ONCE: u64 = 2;
 /// slower the disks are, the more entries are in flight, and each sync writes all that have arrived
 /// since the previous sync.
 const PROPOSE_INTERVAL_MS: u64 = 2;
-/// Acknowledgements whose deliveries leave early are collected for this long. The lease grows with
-/// it, and so does the number of messages that a leader's crash can mark as redelivered.
+/// How long the leader collects acknowledgements for one entry while it sends the resulting
+/// deliveries before the commit. A longer time means more such deliveries, and so more messages
+/// that a leader's crash can mark as redelivered.
 const COLLECT_MS: u64 = 10;
 /// The most batches that are collected for one entry, so that a session has room for more while
 /// those are committed.
 const COLLECTED_BATCHES_MAX: usize = PACED_BATCHES_MAX / 3;
-/// An acknowledgement is deferred for this long, or until the Raft tick after that.
+/// How long an acknowledgement that nobody waits for is held back, so that it can share an entry
+/// with the next publish. The wait ends at the first Raft tick after this time.
 const DEFERRED_MS: u64 = 75;
-/// No acknowledgement is deferred this shortly before a deadline of the machine, which may be the
-/// timeout of its consumer.
+/// No acknowledgement is held back if the machine's next deadline is within this time, because that
+/// deadline may be the acknowledgement timeout of the same consumer.
 const DEADLINE_MARGIN_MS: u64 = 500;
 /// Publishes wait while the uncommitted entries have this size.
 const UNCOMMITTED_BYTES_MAX: u64 = 8 << 20;
@@ -51,14 +54,15 @@ pub(super) struct Proposals {
     entry_bytes: usize,
     /// The group's time when the entry got its first batch.
     time_ms: u64,
-    /// Whether nothing may be added to the entry: it is a tick, or Raft has refused it.
+    /// Whether nothing may be added to the entry: it is a lone tick, it must be proposed at once,
+    /// or Raft has refused it.
     is_sealed: bool,
-    /// Whether a client waits for the entry's commit, because it has anything but settlements and
-    /// requests for deliveries.
+    /// Whether a client waits for the entry's commit. That is so if the entry has any command other
+    /// than settlements (ack, nack, reject) and requests for deliveries.
     is_awaited: bool,
     /// Whether the entry has anything but acknowledgements.
     has_requests: bool,
-    /// When this leader last proposed an entry.
+    /// When this leader last proposed an entry, on this node's clock.
     proposed_ms: u64,
     /// Since when the waiting acknowledgements are deferred.
     deferred_ms: Option<u64>,
@@ -151,7 +155,7 @@ impl QueueReplica {
         Some(self.proposals.proposed_ms + interval_ms)
     }
 
-    /// Proposes the next entry at once, however many are uncommitted.
+    /// Proposes the next entry at once, no matter how many earlier entries are uncommitted.
     pub(super) fn propose_now(&mut self, now_ms: u64) {
         let may_propose = true;
         self.fill_entry(may_propose, now_ms);
@@ -239,8 +243,9 @@ impl QueueReplica {
         self.core().uncommitted_bytes() < UNCOMMITTED_BYTES_MAX
     }
 
-    /// Moves waiting batches into the next entry. If that entry may not be proposed yet, this only
-    /// happens for the sake of a preview, which applies the batches at once.
+    /// Moves waiting batches into the next entry. If that entry may not be proposed yet, batches
+    /// are only moved if there is a preview (a copy of the machine that runs ahead of the commit),
+    /// which applies them at once.
     fn fill_entry(&mut self, may_propose: bool, now_ms: u64) {
         if self.proposals.is_sealed || self.pending.is_empty() {
             return;
@@ -279,13 +284,15 @@ impl QueueReplica {
         self.add_to_entry(batches, now_ms);
     }
 
-    /// The time that an entry would get now. `now_ms` is this node's clock.
+    /// The timestamp that a log entry would get now, in the Raft group's time. `now_ms` is this
+    /// node's clock.
     pub fn group_time_ms(&mut self, now_ms: u64) -> u64 {
         self.shell.core_mut().next_meta(now_ms).time_ms
     }
 
-    /// Whether this leader is idle, and knows another lag of the group's time than the log records.
-    /// It then needs an entry, or the next leader could not count the time since the last one.
+    /// Whether this leader is idle, and the log records an outdated clock lag: how far the group's
+    /// time is behind the cluster's agreed time. The leader must then propose an entry with the
+    /// current lag, or the next leader could not work out the time since the last entry.
     fn has_unlogged_clock_lag(&mut self, now_ms: u64) -> bool {
         if self.has_commands_under_way() || self.machine().base().ended || !self.can_record_lag() {
             return false;
@@ -301,9 +308,9 @@ impl QueueReplica {
         agreed_version.max(machine_version) >= version::CLOCK_LAG
     }
 
-    /// Ends the lag of the group's time if that is harmless. If the log records another lag,
-    /// returns the command with which the next entry has to begin. That entry must not have a batch
-    /// yet.
+    /// Lets the group's time catch up with the cluster's agreed time, if it lags and the jump is
+    /// harmless. If the log records an outdated lag, returns the command that updates it, with
+    /// which the next entry has to begin. That entry must not have a batch yet.
     fn update_clock_lag(&mut self, now_ms: u64) -> Option<Bytes> {
         let core = self.shell.core_mut();
         let mut lag_ms = core.clock_lag_ms(now_ms);
@@ -326,7 +333,8 @@ impl QueueReplica {
         })))
     }
 
-    /// Appends batches to the next entry, and applies them to the preview if there is one.
+    /// Appends batches to the next entry. If the leader has a preview, which runs ahead of the
+    /// commit, applies the batches to that too.
     fn add_to_entry(&mut self, mut batches: Vec<Bytes>, now_ms: u64) {
         if batches.is_empty() {
             return;
@@ -342,7 +350,8 @@ impl QueueReplica {
             }
             self.open_entry(&batches, now_ms);
         }
-        // An entry that is sealed now is a lone tick, which the preview has got when it was opened.
+        // If the entry is sealed here, it is a lone tick, which `open_entry` has already given to
+        // the preview.
         if !self.proposals.is_sealed
             && let Some(preview) = &mut self.preview
         {

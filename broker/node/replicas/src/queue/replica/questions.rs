@@ -1,4 +1,5 @@
-//! Answers the operators' questions: descriptions, browsing, queries, backup steps and the tail.
+//! Answers *questions*, the operators' requests to a queue: for its description, for browsing, for
+//! a query of its state machine, for a step of a backup, and for the live tail.
 //!
 //! A question may have to wait:
 //! - for the disk, until the entry that it reads has been fetched;
@@ -11,19 +12,22 @@ use warren_directory::directory::Inbound;
 use super::backup::StepProgress;
 use super::{LogReader, QueueReplica};
 
-/// The most questions that may wait. Beyond that the oldest gets no answer, as if it had timed out.
+/// The most operators' requests that may wait. Beyond that the oldest gets no answer, as if it had
+/// timed out.
 const WAITING_MAX: usize = 1_024;
 
-/// An operator's question that cannot be answered yet.
+/// An operator's request, such as one to browse the queue, that cannot be answered yet.
 pub(super) struct WaitingQuestion {
+    /// The mailbox message with the operator's request.
     question: Inbound,
-    /// The index of the entry that is being fetched for it. `None` if it waits for an election or a
-    /// commit.
+    /// The index of the log entry that is being fetched for the request. `None` if the request
+    /// waits for an election or a commit.
     needed_entry: Option<u64>,
 }
 
 impl QueueReplica {
-    /// Answers an operator's question, or postpones it until it can be answered.
+    /// Answers an operator's request, such as one to describe or browse the queue. Postpones it
+    /// while an election, a commit or a disk read is outstanding.
     pub(super) fn handle_question(&mut self, question: Inbound, now_ms: u64) -> Result<(), Error> {
         let needs_leader = !matches!(question, Inbound::Describe { .. });
         let awaits_election = needs_leader && self.is_electing(now_ms);
@@ -46,7 +50,7 @@ impl QueueReplica {
         self.answer_question(question, needed_entry, now_ms)
     }
 
-    /// Tries again to answer the questions that wait.
+    /// Tries again to answer the operators' requests that were postponed.
     pub(super) fn resume_questions(&mut self, now_ms: u64) -> Result<(), Error> {
         let mut remaining = std::mem::take(&mut self.questions).into_iter();
         while let Some(waiting) = remaining.next() {
@@ -64,7 +68,8 @@ impl QueueReplica {
         Ok(())
     }
 
-    /// Answers a question, or postpones it if `needed_entry` has to be fetched from the disk first.
+    /// Answers an operator's request, or postpones it if the log entry `needed_entry` has to be
+    /// fetched from the disk first.
     ///
     /// A question for the leader is dropped on any other replica. Failures to send an answer are
     /// ignored: the operator has stopped waiting.

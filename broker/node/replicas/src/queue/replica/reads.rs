@@ -9,13 +9,14 @@ use warren_proto::record::SessionId;
 
 use super::QueueReplica;
 
-/// The most answers that may wait for a confirmation. Further reads are declined.
+/// The most answers to reads that may wait for a majority to confirm this leader. Further reads are
+/// declined.
 const WAITING_ANSWERS_MAX: usize = 4_096;
 
 /// The answer to a read, which has not been sent yet.
 pub(super) struct ReadAnswer {
-    /// The round in which a majority has to confirm this leader first. 0 if the answer needs no
-    /// confirmation.
+    /// The number of the leadership check that a majority has to confirm before the answer is sent.
+    /// 0 if the answer needs no confirmation.
     round: u64,
     effect: Effect,
 }
@@ -55,7 +56,8 @@ impl QueueReplica {
         self.read_answers.push_back(ReadAnswer { round, effect });
     }
 
-    /// Sends the answers to reads for which this leader has been confirmed.
+    /// Sends the waiting answers to reads, as far as a majority has confirmed that this replica
+    /// still leads.
     pub(super) fn send_read_answers(&mut self) -> Result<(), Error> {
         loop {
             let core = self.shell.core();

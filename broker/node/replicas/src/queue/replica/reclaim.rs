@@ -9,9 +9,9 @@ use warren_machines::base::AnyMachine;
 
 /// A log of at most this size, one block of a disk, is not worth compacting.
 pub const IDLE_LOG_BYTES_MAX: u64 = 4 << 10;
-/// A lot of space is reclaimed this many times sooner than [`Options::reclaim_after_ms`], because a
-/// disk alarm may wait for it. A little space can wait: once the log is gone, a replica that was
-/// away needs a snapshot.
+/// A large amount of disk space is reclaimed this many times sooner than
+/// [`Options::reclaim_after_ms`], because a disk alarm may wait for it. A small amount is better
+/// left for a while: once the log is gone, a replica that was away needs a snapshot.
 const URGENT_SPEEDUP: u64 = 10;
 
 /// A replica's timer for reclaiming disk space.

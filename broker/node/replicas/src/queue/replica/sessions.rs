@@ -58,8 +58,9 @@ impl QueueReplica {
         }
     }
 
-    /// How long the queue waits for an unreachable node. `None` if it waits forever, or if this
-    /// replica may be the one that is cut off.
+    /// How long the queue waits for an unreachable node before it requeues the messages of that
+    /// node's sessions. `None` if it waits forever, or if this replica may be the one that is cut
+    /// off.
     pub(super) fn disconnected_timeout_ms(&self) -> Option<u64> {
         let timeout_ms = self.queue.settings.disconnected_timeout_ms?;
         self.core().reaches_majority().then_some(timeout_ms)

@@ -19,6 +19,7 @@ use crate::queue::timer::QueueTimer;
 pub struct TransientActor {
     core: TransientQueue,
     timer: QueueTimer,
+    /// Limits how long the actor runs before it yields its thread.
     turn: ActorTurn,
     /// For tests: the queue panics on a batch that contains these bytes.
     panics_on: Option<Bytes>,

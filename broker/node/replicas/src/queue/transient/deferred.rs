@@ -1,5 +1,6 @@
 //! Batches that a transient queue cannot apply yet: because it would have to page them out to a
-//! disk that does not keep up, or because it is an inbox whose connections do not keep up.
+//! disk that does not keep up, or because it is an inbox (the queue of a protocol's subscribers on
+//! one node) whose connections do not keep up.
 //!
 //! A deferred batch is not confirmed and still counts against its connection's memory, so its
 //! publisher slows down. The later batches of the same session wait behind it. Other sessions, such

@@ -1,6 +1,5 @@
-//! A transient queue's substitute for a log: each entry stands for the batches that arrived in one
-//! mailbox message. Only the parts of an entry that hold messages are kept, as blocks of the node's
-//! [`Pool`].
+//! A transient queue's substitute for a log: each entry is one applied batch of commands. Only the
+//! parts of an entry that hold messages are kept, as blocks of the node's [`Pool`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,8 +18,8 @@ use super::pool::{Block, Pool};
 /// How often a queue checks whether the kernel has fetched a block: about the latency of a cloud
 /// volume.
 const POLL_MS: u64 = 2;
-/// A block that has not come after ten seconds is read with a blocking read, because only that
-/// reports an error.
+/// The number of polls, ten seconds in all, after which a block that the kernel has not fetched is
+/// read with a blocking read. Only such a read reports an error.
 const POLLS_MAX: u64 = 10_000 / POLL_MS;
 
 /// A byte position in a queue's entries.
@@ -44,7 +43,8 @@ pub(super) struct Entries {
     /// The parts of all entries, by the position at which they start.
     parts: BTreeMap<Position, EntryPart>,
     pool: Arc<Pool>,
-    /// The size of the messages that are in memory, in bytes, without broadcasts.
+    /// The size of the messages that are in memory, in bytes, without those that several queues
+    /// share (broadcasts).
     memory: usize,
     /// The block that was last read from a file: the next message is often in it too.
     last_read: RefCell<Option<(Position, Bytes)>>,
@@ -114,7 +114,8 @@ impl Entries {
         }
     }
 
-    /// Drops the read cache and frees the file space of removed entries.
+    /// Drops the read cache and frees the file space of removed entries. The queue calls this when
+    /// it has finished handling a mailbox message or a timer.
     pub(super) fn end_turn(&mut self) {
         *self.last_read.get_mut() = None;
         if let Some(hole) = self.hole.take() {
@@ -240,7 +241,8 @@ impl Entries {
         Some(part.time_ms)
     }
 
-    /// The size of the messages that are in memory, in bytes, without broadcasts.
+    /// The size of the messages that are in memory, in bytes, without those that several queues
+    /// share (broadcasts).
     pub(super) fn memory(&self) -> usize {
         self.memory
     }

@@ -6,8 +6,8 @@
 //! On a busy disk, writing or punching a hole can take seconds. A paging thread does both, so that
 //! queues do not wait for the disk. A message stays in memory until it is written. While the thread
 //! is backlogged, queues that would page out more stop taking batches, which slows down their
-//! publishers. A queue writes to the file itself only if too many messages wait to be written all
-//! the same, or if the last write has failed.
+//! publishers. A queue writes to the file itself only if too many messages wait to be written in
+//! spite of that, or if the last write has failed.
 //!
 //! A small amount stays in the page cache, and is usually consumed before it reaches the disk. A
 //! large amount is synced in short steps: the kernel would write it back in long bursts, and the
@@ -90,7 +90,8 @@ enum Job {
     Pause(Receiver<()>),
 }
 
-/// An entry in one of the files. Its owner must pass it to [`PagingFiles::free`].
+/// A transient queue's entry that was moved to a paging file. Whoever holds it must pass its file
+/// space to [`PagingFiles::free`] in the end.
 #[derive(Debug)]
 pub(super) struct Paged {
     file: Arc<File>,

@@ -1,8 +1,9 @@
 //! The messages of all transient queues of a node: in memory within one budget, and in files beyond
 //! it.
 //!
-//! The queues that get a broadcast share one block for it, which is freed with its last holder. It
-//! counts once for the node, and for no queue.
+//! A *block* holds one stored part of a queue's entry. A *broadcast* is a large message that goes
+//! to several queues. Those queues share one block for it, which is freed with its last holder.
+//! That block counts once in the node's budget, and in no queue's share.
 
 use std::collections::hash_map::Entry;
 use std::io;
@@ -21,8 +22,8 @@ use super::paging::{Hole, Paged, PagingFiles};
 
 /// The maximum number of bytes that a queue keeps in memory for itself.
 pub(super) const QUEUE_MEMORY_MAX: usize = 2 << 20;
-/// Replaces [`QUEUE_MEMORY_MAX`] while half of the budget is used, which leaves the other half to
-/// short queues.
+/// Replaces [`QUEUE_MEMORY_MAX`] while more than half of the node's budget is used, which leaves
+/// the other half to short queues.
 const SMALL_QUEUE_MEMORY_MAX: usize = QUEUE_MEMORY_MAX / 16;
 
 /// Where a node's transient queues keep their messages.
@@ -31,9 +32,9 @@ pub struct Pool {
     pub(super) files: PagingFiles,
     /// Counts the blocks in memory, without those that wait to be written.
     budget: NodeMemory,
-    /// The block of each broadcast that a queue holds.
+    /// The block of each message that several queues share (a broadcast), while any queue holds it.
     broadcasts: Mutex<FxHashMap<PayloadId, Weak<Block>>>,
-    /// The broadcasts' part of the used budget.
+    /// The bytes of the budget that messages shared between queues (broadcasts) use.
     broadcast_bytes: AtomicUsize,
     /// Whether a failed write was logged, and none has succeeded since.
     has_warned: AtomicBool,
@@ -70,8 +71,8 @@ impl Pool {
         }
     }
 
-    /// Returns a block with this part of `entry`, for a queue that has `queue_bytes` in memory. For
-    /// a broadcast, that is the block which other queues hold already, if there is one.
+    /// Returns a block with this part of `entry`, for a queue that has `queue_bytes` in memory. If
+    /// the part is a message that other queues share and hold already, returns their block.
     pub(super) fn store(&self, entry: &Bytes, part: &Part, queue_bytes: usize) -> Arc<Block> {
         let Some(id) = part.id else {
             return self.create_block(entry, part, queue_bytes);
@@ -131,8 +132,8 @@ impl Pool {
         let limit = self.budget.limit();
         let len = part.range.len();
         let fits_share = if part.id.is_some() {
-            // A subscriber that lags must not use half of the budget, which would make all queues
-            // small.
+            // Broadcasts get only a quarter of the budget. Otherwise one subscriber that lags could
+            // use half of it, which would lower the memory limit of all queues.
             self.broadcast_bytes.load(Ordering::Relaxed) + len <= limit / 4
         } else if used > limit / 2 {
             queue_bytes + len <= SMALL_QUEUE_MEMORY_MAX
@@ -145,7 +146,8 @@ impl Pool {
     /// Creates a block with this part of `entry`: in memory if it fits there or cannot be written,
     /// and otherwise in a file.
     fn create_block(&self, entry: &Bytes, part: &Part, queue_bytes: usize) -> Arc<Block> {
-        // A slice keeps the whole entry allocated, and only the part is counted.
+        // A slice keeps the whole entry allocated, although only the part counts in the budget. So
+        // a small part is copied.
         let is_most_of_entry = part.range.len() >= entry.len() - entry.len() / 8;
         let bytes = if is_most_of_entry {
             entry.slice(part.range.clone())
@@ -228,8 +230,8 @@ impl Block {
         }
     }
 
-    /// The bytes of memory that count for a queue that holds the block. A broadcast counts for
-    /// none.
+    /// The bytes of memory that count against the limit of a queue that holds the block. A block
+    /// that several queues share (a broadcast) counts against none of them.
     pub(super) fn queue_memory(&self) -> usize {
         if self.broadcast.is_some() {
             0

@@ -1,21 +1,24 @@
 //! Barriers: a change is answered only when it holds on every reachable node, so that a client can
 //! declare on one node and then publish on another.
 //!
-//! A node passes a barrier when it has applied the change, which takes a sync of its disk. A node
-//! that has missed a barrier *lags* until it has caught up. It *defers* barriers: it passes them at
-//! once, and makes its own clients' next requests wait for the change instead. So the promise
-//! holds, and a sick disk delays only the clients of its node.
+//! A node *passes* a barrier by answering that it has applied the change, which takes a sync of its
+//! disk. A node that has missed a barrier *lags* until it has caught up. A lagging node *defers*
+//! barriers: it passes them at once, and makes its own clients' next requests wait for the change
+//! instead. So the promise holds, and a sick (hung or very slow) disk delays only the clients of
+//! its node.
 //!
 //! A node that knows that its disk is sick lags from the start.
 //!
-//! Only changes of the topology are deferred. The others, such as a revoked permission, also
-//! concern what no request starts: logins, running consumers, bridges and replicas. A sick node
-//! defers those too once it has let its clients go.
+//! Only changes of the topology, such as declarations and bindings, are deferred. Other changes,
+//! such as a revoked permission, also affect things that no client request starts: logins, running
+//! consumers, bridges and replicas. A sick node defers those changes too, once it has disconnected
+//! its clients.
 //!
-//! A barrier also needs a majority of the voters, and waits until the leases that they have granted
-//! to the nodes which have not passed it have ended: see `lease.rs`. A node that only some others
-//! reach goes on renewing its lease. So that not every change waits for that, those others forward
-//! the barrier and its answer.
+//! A barrier also needs a majority of the voters. And it waits until the nodes that have not passed
+//! it have lost the read leases that those voters granted them: see `lease.rs`. A node that only
+//! some of the others can reach goes on renewing its lease. So that not every change has to wait
+//! for a lease to expire, the nodes that reach it forward the barrier and its answer, which is a
+//! *detour*.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -29,41 +32,47 @@ use super::{Answer, MetadataReplica, REPEAT_TICKS, REQUEST_TIMEOUT_TICKS};
 /// Ticks after which a barrier no longer waits for reachable nodes, and fails unless a majority has
 /// passed it.
 const BARRIER_TICKS: u32 = 50;
-/// The lag in ticks at which this node has missed a barrier. It equals the time after which a
-/// request counts as lost.
+/// After this node has been behind another node's barrier for this many ticks, it has missed that
+/// barrier and counts as lagging. It equals the time after which a request counts as lost.
 const MISSED_TICKS: usize = REPEAT_TICKS as usize;
-/// The lag in ticks at which this node stops holding its clients back: it serves them with outdated
-/// metadata, and confirms no route. It equals the time after which a request fails.
+/// After this node has been behind for this many ticks, it stops making its clients wait for the
+/// missing metadata: it serves them with outdated metadata, and confirms no route. It equals the
+/// time after which a request fails.
 const GIVE_UP_TICKS: usize = REQUEST_TIMEOUT_TICKS as usize;
 
-/// Whether a lagging node may pass a barrier before it has applied the change.
+/// Whether a lagging node may confirm a metadata change before it has applied it, and make its own
+/// clients wait for the change instead.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Deferral {
     Allowed,
     Forbidden,
 }
 
-/// The open barriers of this node, and those of other nodes that wait for this one.
+/// The open barriers of this node, and those of other nodes that wait for this one. A barrier holds
+/// back the answer to a metadata change until the other nodes have applied the change.
 #[derive(Default)]
 pub(super) struct Barriers {
     /// This node's barriers, by their request numbers.
     local: BTreeMap<u64, LocalBarrier>,
     /// Other nodes' barriers that this one has not passed, each with the node that sent it.
     foreign: Vec<(NodeId, Barrier)>,
-    /// The highest log index of any foreign barrier.
+    /// The highest log index that another node's barrier has asked this node to apply.
     pub(super) highest_foreign_index: u64,
-    /// The value of `highest_foreign_index` at each tick, until that entry is published. So the
-    /// length is this node's lag in ticks.
+    /// For each tick that this node has been behind: the value of `highest_foreign_index` at that
+    /// tick. A value is removed when its entry is published, so the length is this node's lag in
+    /// ticks.
     unpublished: VecDeque<u64>,
     /// The value of `highest_foreign_index` when this node last lagged. The node lags until it has
     /// published that entry.
     required_index: u64,
 }
 
-/// A barrier that this node has started, and that holds back answers to its requesters.
+/// A barrier that this node has started. It holds back the answers to this node's requesters until
+/// the other nodes have applied their changes.
 struct LocalBarrier {
     request: Barrier,
-    /// The routing version that is [in force](ReadLease::is_in_force) once the barrier has ended.
+    /// The version of the bindings that all nodes are known to route by once the barrier has ended:
+    /// see [`ReadLease::is_in_force`].
     routing_version: u64,
     /// The nodes that have passed the barrier, this one included.
     passed_by: BTreeSet<NodeId>,
@@ -75,8 +84,9 @@ struct LocalBarrier {
 }
 
 impl MetadataReplica {
-    /// Starts a barrier at the published index. `answers` are sent to their requesters once every
-    /// peer with a read lease has passed it.
+    /// Asks the other nodes to confirm that they have applied the metadata up to this node's
+    /// published index. `answers` are sent to their requesters once every peer with a read lease
+    /// has confirmed that.
     pub(super) fn start_barrier(&mut self, answers: Vec<Answer>, deferral: Deferral) {
         if answers.is_empty() {
             return;
@@ -105,8 +115,8 @@ impl MetadataReplica {
         self.record_pass(self.setup.io.node, number, &grants);
     }
 
-    /// Answers on `outcome_tx` once the published routes are in force on all nodes. All requesters
-    /// that ask for the same routes share one barrier.
+    /// Answers on `outcome_tx` once all nodes route by the bindings that this node has published.
+    /// All requesters that ask for the same version of the bindings share one barrier.
     pub(super) fn put_in_force(&mut self, outcome_tx: oneshot::Sender<Outcome>) {
         let answer = Answer {
             outcome_tx,
@@ -179,6 +189,8 @@ impl MetadataReplica {
             }
             Some(detour) => detour.target,
             None => {
+                // The answer may also be one to the leader's question whether a node is
+                // unreachable.
                 self.add_witness(from, answer.request);
                 from
             }
@@ -195,8 +207,8 @@ impl MetadataReplica {
         }
     }
 
-    /// Records that `node` has passed this node's barrier with `number`, and the read leases that
-    /// it had granted by then. Ends the barrier if nothing else holds it.
+    /// Records that `node` has confirmed this node's barrier with `number`, and which read leases
+    /// `node` had granted by then. Ends the barrier if it waits for nothing else.
     fn record_pass(&mut self, node: NodeId, number: u64, grants: &[OpenGrant]) {
         let now_ms = self.lease_clock_ms();
         let Some(barrier) = self.barriers.local.get_mut(&number) else {
@@ -223,11 +235,14 @@ impl MetadataReplica {
         }
     }
 
-    /// Ends this node's barrier with `number`, unless it has to wait for a node or a read lease.
+    /// Ends this node's barrier with `number` and sends its answers, unless it has to wait for a
+    /// node or for a read lease to expire. A barrier that times out without a majority drops its
+    /// answers.
     fn check_barrier(&mut self, number: u64) {
         let barrier = &self.barriers.local[&number];
         let now_ms = self.lease_clock_ms();
-        // The others have closed their peer links to a node that has had itself forgotten.
+        // A node that was removed from the cluster at its own request needs no majority: the others
+        // have closed their peer links to it.
         let has_majority = self.is_forgotten() || self.has_majority_passed(barrier);
         let is_complete = has_majority && self.awaited_nodes(barrier).next().is_none();
         let has_timed_out = barrier.age_ticks >= BARRIER_TICKS;
@@ -317,8 +332,9 @@ impl MetadataReplica {
         self.answer_barriers();
     }
 
-    /// Passes the other nodes' barriers that this node has reached or defers. Before it defers any,
-    /// it makes its own clients wait for the changes.
+    /// Confirms the other nodes' barriers whose changes this node has published, or may confirm
+    /// early because it lags. Before it confirms any early, it makes its own clients wait for those
+    /// changes.
     pub(super) fn answer_barriers(&mut self) {
         let is_sick = self.shell.core().is_sick(self.setup.io.node);
         let defers_all = is_sick && self.cut_off().is_some();
@@ -342,6 +358,8 @@ impl MetadataReplica {
         }
 
         let passable = barriers.foreign.extract_if(.., |(_, barrier)| {
+            // A barrier that names a suspect asks whether that node is unreachable, so it is
+            // answered only while that is so.
             let reaches_suspect = self
                 .peers
                 .get(&barrier.suspect)

@@ -1,12 +1,13 @@
-//! Decides when a node lets its clients go, so that they connect to other nodes.
+//! Decides when a node is *cut off*: it closes its clients' connections, so that they connect to
+//! other nodes.
 //!
-//! A node with a sick disk serves its clients through the leaders on other nodes, for as long as it
-//! can follow the metadata. When it cannot, they would wait without end, so it lets them go until
-//! its disk is well.
+//! A node with a *sick* disk (hung, or far slower than the others) serves its clients through the
+//! leaders on other nodes, for as long as it can keep up with the metadata. When it cannot, its
+//! clients would wait forever. So it disconnects them, and accepts none until its disk is well.
 //!
-//! A node without a majority cannot learn that the others have given its clients up. So it follows
-//! their rules, which are in `suspects.rs`, from its own side, and acts a little earlier. It does
-//! not act much earlier, because clients survive a shorter fault.
+//! A node without a majority cannot learn that the other nodes have ended its clients' sessions. So
+//! it applies their rules, which are in `suspects.rs`, to itself, and acts a little earlier than
+//! they would. It does not act much earlier, because clients survive a shorter fault.
 
 use warren_cluster::NodeId;
 use warren_cluster::transport::PeerState;
@@ -20,7 +21,7 @@ use super::{MetadataReplica, TICK_MS};
 pub enum CutOff {
     /// The node does not reach a majority of its cluster.
     NoMajority,
-    /// The node's disk is sick, and too slow for the changes of the metadata.
+    /// The node's disk hangs, or is too slow to keep up with the changes of the metadata.
     SickDisk,
 }
 
@@ -36,8 +37,9 @@ impl CutOff {
     }
 }
 
-/// The number of ticks by which this node's timeouts are shorter than those of the other nodes,
-/// whose failure detectors may be quicker.
+/// The number of ticks by which an isolated node disconnects its clients earlier than the other
+/// nodes would end their sessions. The margin is needed because the others' failure detectors may
+/// be quicker.
 const HEAD_START_TICKS: u32 = 10;
 
 /// How far this node is isolated from its cluster.
@@ -54,8 +56,8 @@ impl MetadataReplica {
         self.isolation.cut_off
     }
 
-    /// Decides whether this node is cut off, and closes the sessions that the other nodes are about
-    /// to give up. Called at each tick.
+    /// Decides whether this node must stop serving clients. Also closes the sessions whose inboxes
+    /// (per-node queues of subscribers) the majority is about to delete. Called at each tick.
     pub(super) fn watch_isolation(&mut self) {
         if !self.joined {
             return;
@@ -87,8 +89,8 @@ impl MetadataReplica {
         voters.filter(|voter| *voter != self.setup.io.node && !self.is_reachable(*voter))
     }
 
-    /// Why this node must not serve clients now, if it must not. A node that was cut off stays so
-    /// until it holds its read lease again.
+    /// Why this node must not serve clients now; `None` if it may serve them. A node that was cut
+    /// off stays so until it holds its read lease on the metadata again.
     fn decide_cut_off(&self) -> Option<CutOff> {
         let lease = self.setup.client.view().lease();
         let previous = self.isolation.cut_off;
@@ -117,7 +119,8 @@ impl MetadataReplica {
     }
 
     /// Whether most voters look dead from here, although the metadata record them as alive. They
-    /// may run behind a firewall, and then take this node for dead at once.
+    /// may be running behind a firewall that refuses connections. In that case this node looks dead
+    /// to them too, and they mark it as down at once.
     fn is_refused_by_majority(&self) -> bool {
         let refusing_count = self
             .unreachable_voters()
@@ -127,7 +130,9 @@ impl MetadataReplica {
         2 * refusing_count > self.shell.core().members().len()
     }
 
-    /// Closes the sessions that use this node's inboxes, which the majority is about to delete.
+    /// Closes the sessions that use this node's inboxes, which the majority is about to delete. An
+    /// inbox is the transient queue through which a protocol's subscribers on one node get their
+    /// messages.
     fn close_sessions_of_inboxes(&self) {
         let catalog = self.setup.client.view().catalog();
         let owner = self.setup.announce.process.inbox_owner();

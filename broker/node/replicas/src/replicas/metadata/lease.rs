@@ -1,10 +1,14 @@
 //! Renews this node's [read lease](warren_machines::metadata::ReadLease) on the metadata, and
 //! grants those of other nodes.
 //!
-//! A node holds its lease while a majority of the voters has granted it. A barrier that leaves a
-//! node out is passed by a majority too. So one voter is in both: the barrier waits until that
-//! voter's last grant has ended, and its next grant demands the change. No verdict of the failure
-//! detector is trusted, because a firewall can make a node look dead.
+//! A read lease is the time for which a node may route by its copy of the metadata. A *barrier*
+//! holds back the answer to a change until the other nodes have applied it (`barriers.rs`).
+//!
+//! A node holds its lease while a majority of the voters has granted it. A barrier that ends
+//! without this node needs a majority too, so one voter is in both majorities. The barrier waits
+//! until that voter's last grant has expired, and the voter's next grant only counts once this node
+//! has published the change. No verdict of the failure detector is trusted, because a firewall can
+//! make a node look dead.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +18,12 @@ use warren_proto::node::{LeaseGrant, LeaseRequest, OpenGrant, node_message::Kind
 
 use super::MetadataReplica;
 
-/// The shortest length of a read lease. Changes wait this long for a node that is killed. Such a
-/// lease is renewed every second tick, and outlasts one lost renewal.
+/// The shortest length of a read lease. After a node is killed, metadata changes wait this long for
+/// its lease to expire. A lease of this length is renewed every second tick, and outlasts one lost
+/// renewal.
 const LENGTH_MS_MIN: u64 = 500;
-/// While renewals are in time, each tick shortens the lease by its length divided by this number:
-/// from the longest to the shortest in 4 s.
+/// While renewals arrive in time, each tick shortens the lease by its length divided by this
+/// number. So it shrinks from the longest length to the shortest in 4 s.
 const DECAY_DIVISOR: u64 = 32;
 
 /// The grants of read leases that this node has received and given. All times are on the lease's
@@ -29,7 +34,8 @@ pub(super) struct Leases {
     length_ms: u64,
     /// Until when each voter has granted this node's lease.
     received_until_ms: BTreeMap<NodeId, u64>,
-    /// The received grants that demand a change which this node has not published yet.
+    /// The received grants that do not count yet, because they require a metadata entry that this
+    /// node has not published.
     pending_grants: Vec<(NodeId, LeaseGrant)>,
     /// Until when this node has granted each other node's lease.
     given_until_ms: BTreeMap<NodeId, u64>,
@@ -61,7 +67,8 @@ impl Leases {
         grants
     }
 
-    /// Counts the pending grants whose demanded change is published, and drops the expired ones.
+    /// Accepts the pending lease grants whose required metadata entry this node has now published,
+    /// and drops the expired ones.
     fn accept_pending_grants(&mut self, published_index: u64, now_ms: u64) {
         for (voter, grant) in &self.pending_grants {
             if grant.index <= published_index {
@@ -73,8 +80,8 @@ impl Leases {
             .retain(|(_, grant)| grant.index > published_index && grant.until_ms > now_ms);
     }
 
-    /// Until when a majority of `voters` has granted the lease of `this_node`, which as a voter
-    /// grants its own lease without end.
+    /// Until when a majority of `voters` has granted the read lease of `this_node`. If `this_node`
+    /// is a voter itself, its own grant counts as never expiring.
     fn majority_until_ms(&self, voters: &[NodeId], this_node: NodeId) -> u64 {
         let mut ends_ms = Vec::with_capacity(voters.len());
         for voter in voters {
@@ -96,11 +103,11 @@ impl MetadataReplica {
         self.setup.client.view().lease().now_ms()
     }
 
-    /// Grants a live node the read lease that it asks for. The grant demands all changes that this
-    /// node knows of.
+    /// Grants a live node the read lease that it asks for. The grant names the latest metadata
+    /// entry that this node knows of, and only counts once the other node has published that entry.
     pub(super) fn on_lease_request(&mut self, node: NodeId, request: LeaseRequest) {
-        // Only once this node has joined does it have all the changes whose barriers its earlier
-        // incarnations have passed.
+        // Grant nothing before joining. Only then is this node sure to have all the changes that
+        // its earlier incarnations have confirmed to other nodes.
         if !self.joined || !self.is_live(node) || request.length_ms > ReadLease::LENGTH_MS_MAX {
             return;
         }
@@ -167,8 +174,8 @@ impl MetadataReplica {
     /// Sets this node's read lease to end when the grants of a majority do, and returns that time.
     /// A node that is not recorded as alive has no lease.
     pub(super) fn update_lease(&mut self) -> u64 {
-        // The time until a node has joined does not count as time for which its clients have
-        // waited.
+        // Leave the lease untouched before joining, so that the time of the start does not count as
+        // time in which clients have waited for a lost lease.
         if !self.joined {
             return 0;
         }

@@ -17,8 +17,8 @@
 //!
 //! The replica stores the cluster's id when it first applies it, so that later incarnations know it
 //! from the start. Until then it stores which peers it has met: after a crash, it accepts a cluster
-//! only from one of those. A node among those of another cluster does not stop, because the others
-//! may be the ones with the wrong volumes.
+//! only from one of those. A node that finds itself among the nodes of another cluster does not
+//! stop, because the others may be the ones with the wrong volumes.
 
 use std::fmt;
 
@@ -76,8 +76,8 @@ impl fmt::Display for Conflict {
 /// The facts that decide whether a peer's introduction is a conflict, while this node has no
 /// cluster id.
 struct Clusterless {
-    /// The node has no data, would bootstrap a cluster with the nodes of its configuration, and no
-    /// node has listed it.
+    /// Whether the node has no data, would bootstrap a cluster with the nodes of its configuration,
+    /// and is not listed as a member by any peer.
     may_bootstrap: bool,
     /// Whether the node's metadata replica may have lost its log, and has not caught up since.
     may_have_lost_log: bool,
@@ -112,12 +112,12 @@ impl MetadataReplica {
         self.conflict.as_ref()
     }
 
-    /// A later incarnation of this node that its cluster remembers, unless this process has joined
-    /// already.
+    /// The number of a later incarnation (process lifetime) of this node that its cluster
+    /// remembers, if there is one. Always `None` once this process has joined.
     ///
-    /// Incarnations begin at the wall clock's time. So a node that has lost its disk, and whose
-    /// clock is behind or once was ahead, starts with one that its cluster takes for outdated. It
-    /// has to start again with a higher one.
+    /// Incarnation numbers come from the wall clock. So a node that has lost its disk, and whose
+    /// clock is behind or once was ahead, starts with a number that its cluster takes for outdated.
+    /// The node has to start again with a higher one.
     pub fn later_incarnation(&self) -> Option<u64> {
         if self.joined {
             return None;
@@ -136,8 +136,9 @@ impl MetadataReplica {
         (latest > process.incarnation).then_some(latest)
     }
 
-    /// Tells the directory that the clocks of the metadata's voters decide the agreed time. Does
-    /// nothing while this node has no cluster id, because it may not know the voters yet.
+    /// Tells the directory which nodes' clocks decide the cluster's agreed time: those of the
+    /// metadata's voters. Does nothing while this node has no cluster id, because it may not know
+    /// the voters yet.
     pub(super) fn publish_clock_voters(&self) {
         let core = self.shell.core();
         if !core.cluster_id().is_empty() && !core.members().is_empty() {
@@ -157,8 +158,9 @@ impl MetadataReplica {
         let recovery_epoch = recovery_epoch_of(catalog.cluster_id());
         self.shell.core_mut().learn_recovery_epoch(recovery_epoch);
 
-        // Forced recoveries only change what follows the first dot. A restored snapshot may not be
-        // published yet.
+        // Store the cluster id without the part after the first dot, which is all that forced
+        // recoveries change. Take it from the applied catalog, because a restored snapshot may not
+        // be published yet.
         let applied_id = self.applied_catalog().cluster_id().to_owned();
         let original_id = applied_id.split('.').next().unwrap_or_default();
         self.shell.core_mut().learn_cluster_id(original_id);
@@ -207,7 +209,8 @@ impl MetadataReplica {
         if !self.awaits_first_peer {
             self.shell.core_mut().add_first_peer(other.data_dir_id);
         } else if !other.cluster_id.is_empty() && !self.setup.membership.is_foreign(&other) {
-            // The leader may be a node that has joined since.
+            // A peer from before has named the cluster. From now on accept the other nodes too,
+            // because the leader may be a node that has joined since.
             self.awaits_first_peer = false;
             self.publish_membership();
         }
@@ -338,8 +341,8 @@ impl MetadataReplica {
         core.may_have_lost_log() && core.status().last_index == 0
     }
 
-    /// Called on every tick. Stops this node if it has joined a cluster, but was removed again
-    /// before it received the cluster's data.
+    /// Records a conflict, which stops this node, if the node was added to a cluster but removed
+    /// again before it received the cluster's data. Called on every tick.
     pub(super) fn detect_removal(&mut self) {
         let unlisted_by = self
             .introductions
@@ -425,7 +428,8 @@ fn is_unused(catalog: &Catalog) -> bool {
         && catalog.parameters().next().is_none()
 }
 
-/// Whether `vhost` has no policy of either kind, and only the exchanges that the broker declares.
+/// Whether `vhost` has neither policies nor operator policies, and only the exchanges that the
+/// broker itself declares.
 fn is_vhost_unused(catalog: &Catalog, vhost: &Vhost) -> bool {
     let has_added_exchange = catalog.exchanges(&vhost.name).any(|exchange| {
         let name: &str = &exchange.name;

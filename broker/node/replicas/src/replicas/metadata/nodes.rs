@@ -24,7 +24,8 @@ impl MetadataReplica {
         }
     }
 
-    /// Suggests to the operator to enable the new feature flags, if all nodes have been upgraded.
+    /// Logs a hint that the operator can enable the new feature flags, if all nodes have been
+    /// upgraded.
     pub(super) fn suggest_feature_flags(&self) {
         let catalog = self.applied_catalog();
         let version = self.setup.io.versions.supported();
@@ -56,8 +57,8 @@ impl MetadataReplica {
             .is_none_or(|recovery| recovery.survivors.contains(&node))
     }
 
-    /// Tells the transport which nodes to connect to: those of the metadata, and those that this
-    /// node knew before.
+    /// Tells the transport which nodes to connect to: those in the metadata, and those that this
+    /// node knows from its configuration, from joining or from their introductions.
     pub(super) fn update_peers(&self) {
         let catalog = self.setup.client.view().catalog();
         let mut peers = self.setup.peers.clone();
@@ -87,9 +88,9 @@ impl MetadataReplica {
     /// Whether to connect to `node` at the address that this node knows from outside the metadata:
     /// from its configuration, from joining or from an introduction.
     fn keeps_known_address(&self, catalog: &Catalog, node: NodeId) -> bool {
-        // A founder is reached at its configured address. The address of a node that joined later
-        // is in the metadata, and so are newer addresses than those that this node learned when it
-        // joined.
+        // One of the cluster's first nodes is reached at its configured address. Any other node
+        // that the metadata list is reached at the address in the metadata, which may be newer than
+        // the one that this node learned when it joined.
         let is_configured = self.setup.seeds.contains(&node) && !joined_later(catalog, node);
         let has_newer_address = catalog.node(node).is_some() && !is_configured;
 
@@ -101,8 +102,8 @@ impl MetadataReplica {
         !is_removed && !has_newer_address
     }
 
-    /// Replaces the addresses of `peers` with those that they gave in their introductions, because
-    /// a node that has moved cannot change the metadata before others reach it.
+    /// Replaces the addresses of `peers` with those that they announced when they connected. A node
+    /// that has moved cannot put its new address into the metadata before the others reach it.
     fn use_introduced_addresses(&self, catalog: &Catalog, peers: &mut [Peer]) {
         let this_node = self.setup.directory.node();
         let membership = self.setup.membership.view();
@@ -122,9 +123,9 @@ impl MetadataReplica {
         }
     }
 
-    /// Extends the metadata's group to all nodes of the cluster, if this replica leads it. Nodes
-    /// that are down are not added yet: the group would wait for them, and others could not leave
-    /// meanwhile.
+    /// If this replica leads the metadata's Raft group, adds the cluster's nodes to that group as
+    /// voters, and removes those that are gone or leaving. Nodes that are down are not added yet:
+    /// the group would wait for them, and others could not leave meanwhile.
     pub(super) fn reconfigure(&mut self) {
         if self.role != Role::Leader {
             return;
@@ -214,13 +215,15 @@ impl MetadataReplica {
         is_node_draining(&catalog, self.setup.directory.node())
     }
 
-    /// Passes the current set of nodes with sick disks to the Raft group, and acts on it. Called
-    /// when `node` has begun or ceased to hand its queues over.
+    /// Passes the current set of nodes with sick (hung or slow) disks to the Raft group, and gives
+    /// up leadership if this node's disk requires that. Called when `node` has begun or ceased to
+    /// transfer its queue leaders to other nodes.
     pub(super) fn update_sick_nodes(&mut self, node: NodeId) {
         let was_sick = self.shell.core().is_sick(node);
         self.shell.handle(self.setup.directory.sick_nodes_event());
 
-        // New queues must avoid a sick node before it has missed a barrier.
+        // Mark a sick node as lagging at once, so that new queues avoid it even before it is late
+        // with a metadata change.
         let is_sick = self.shell.core().is_sick(node);
         if node != self.setup.io.node && (is_sick || was_sick) {
             self.setup.client.view().set_lagging(node, is_sick);
@@ -232,8 +235,8 @@ impl MetadataReplica {
         self.answer_barriers();
     }
 
-    /// Transfers the leadership of the metadata's group away from this node if it is sick or in
-    /// maintenance mode, and another node can lead.
+    /// Transfers the leadership of the metadata's group away from this node if its disk is sick or
+    /// it is in maintenance mode, and another node can lead.
     pub(super) fn transfer_leadership_if_unfit(&mut self) {
         if self.role != Role::Leader {
             return;

@@ -1,9 +1,9 @@
 //! Keeps the ids of stored queues from being given out again.
 //!
 //! A queue's id comes from the index of the entry that declares it. If all nodes have lost the end
-//! of the metadata's log, their stores can have queues whose ids lie beyond that end. Those are
-//! kept for adoption, and a new queue with the same id would get their messages. So the log is
-//! filled with entries that change nothing, until it has passed those ids.
+//! of the metadata's log, their stores can have queues whose ids lie beyond that end. Those queues
+//! are kept so that an operator can adopt them, and a new queue with the same id would get their
+//! messages. So the log is filled with entries that change nothing, until it has passed those ids.
 
 use warren_cluster::group::shell::Io;
 use warren_cluster::log;
@@ -25,9 +25,9 @@ impl MetadataReplica {
         self.shell.core().status().last_index < self.last_declaration
     }
 
-    /// Requests an entry that changes nothing, as long as a new queue could get the id of one in
-    /// this node's store. The leader cannot be relied on for that: it may have no replica of those
-    /// queues.
+    /// Requests a metadata entry that changes nothing, as long as a new queue could get the id of a
+    /// queue in this node's store. This node has to ask for it, because the leader may have no
+    /// replica of those queues, and so may not know their ids.
     pub(super) fn advance_log_past_stored_ids(&self) {
         if self.joined && self.requests.is_empty() && self.may_reuse_id() {
             self.setup.client.submit_later(Change::NoOp);

@@ -1,8 +1,10 @@
-//! Decides when another node's clients are given up.
+//! Decides when the metadata's leader marks another node as down.
 //!
-//! That requeues their messages, closes their connections and deletes their transient queues, which
-//! cannot be undone. So no node relies on its own failure detector, for it may be the one that is
-//! cut off: a majority must not hear the suspect.
+//! That requeues the messages of the node's clients, closes their connections and deletes their
+//! transient queues, which cannot be undone. So no node relies on its own failure detector, because
+//! it may itself be the one that is cut off. A node that the leader cannot reach is only a
+//! *suspect*. A voter that cannot reach the suspect either is a *witness*, and the leader acts only
+//! on a majority of witnesses.
 
 use std::collections::BTreeSet;
 
@@ -14,31 +16,35 @@ use warren_proto::node::{Barrier, node_message::Kind};
 
 use super::MetadataReplica;
 
-/// The interval in ticks at which the leader asks about a suspect again, until it is heard or
-/// marked down.
+/// The interval in ticks at which the leader asks the voters again whether they can reach a node
+/// that it cannot reach. It asks until that node is reachable or marked as down.
 const ASK_AGAIN_TICKS: u32 = 10;
 /// Ticks after which a leader transfers its leadership if it cannot reach a node that the others
-/// reach. That node learns of changes only from the leader, and is not ready after 5 s without
-/// them.
+/// reach. That node learns of metadata changes only from the leader, and stops being ready for
+/// clients after 5 s without them.
 const DISPUTE_TICKS: u32 = 3 * ASK_AGAIN_TICKS;
-/// An unreachable node's inboxes are deleted after five seconds, because every publish to them
-/// waits, and their bindings can be wide.
+/// Ticks (five seconds) after which an unreachable node's inboxes are deleted. An inbox is the
+/// transient queue of a protocol's subscribers on one node. It cannot stay long, because every
+/// publish to it waits, and its bindings can match many messages.
 pub(super) const INBOX_TICKS: u32 = 50;
 
-/// A node that the leader does not hear.
+/// A node that the metadata's leader cannot reach, and about which it is asking the other voters.
 pub(super) struct Suspect {
     process: NodeIncarnation,
-    /// The number of the [`Barrier`] that asks the other voters.
+    /// The number of the [`Barrier`] request by which the leader asks the other voters whether they
+    /// can reach the node.
     request: u64,
-    /// The voters that do not hear the node.
+    /// The voters that have confirmed that they cannot reach the node.
     witnesses: BTreeSet<NodeId>,
-    /// For how many ticks the witnesses have been no majority.
+    /// For how many ticks the leader has asked without a majority confirming that the node is
+    /// unreachable.
     ticks: u32,
 }
 
 impl MetadataReplica {
-    /// Suspects each live node that this leader cannot reach, including nodes that it has never
-    /// reached. Called at each tick.
+    /// On the leader, tracks each node that the metadata record as alive but that is unreachable,
+    /// including nodes that this leader has never reached. Regularly asks the other voters whether
+    /// they can reach such a node. Called at each tick.
     pub(super) fn watch_nodes(&mut self) {
         if self.role != Role::Leader {
             self.suspects.clear();
@@ -92,11 +98,12 @@ impl MetadataReplica {
         }
     }
 
-    /// Ends the suspicion of `node`, whose peer link has changed to `state`, and begins a new one
-    /// if the node looks dead.
+    /// Handles the change of the peer link to `node` to `state`: ends the running inquiry whether
+    /// `node` is down, and begins a new one if the node looks dead.
     pub(super) fn update_suspect(&mut self, node: NodeId, state: PeerState) {
         let previous_suspect = self.suspects.remove(&node);
-        // An incarnation that has a successor needs no witnesses.
+        // If the node has restarted, its previous process is certainly down, and no voter needs to
+        // confirm that.
         if let Some(Suspect { process, .. }) = previous_suspect
             && process.incarnation < state.incarnation()
         {
@@ -114,8 +121,8 @@ impl MetadataReplica {
         }
     }
 
-    /// Makes `process` a suspect, and asks the other voters to answer as soon as they cannot reach
-    /// it either. Does nothing unless this replica leads.
+    /// Begins or repeats the inquiry whether `process` is down: asks the other voters to answer as
+    /// soon as they cannot reach it either. Does nothing unless this replica leads.
     fn ask_for_witnesses(&mut self, process: NodeIncarnation) {
         if self.role != Role::Leader {
             return;
@@ -150,9 +157,9 @@ impl MetadataReplica {
         }
     }
 
-    /// Counts the answer of `voter` that it cannot reach the suspect of `request` either. A
-    /// majority of such witnesses ends the suspicion with a verdict; a later verdict needs new
-    /// ones.
+    /// Counts the answer of `voter` that it cannot reach the node that the inquiry `request` is
+    /// about. Once a majority has said so, the leader acts on that and ends the inquiry. A later
+    /// inquiry needs new answers.
     pub(super) fn add_witness(&mut self, voter: NodeId, request: u64) {
         let Some(suspect) = self
             .suspects
@@ -171,9 +178,9 @@ impl MetadataReplica {
         }
     }
 
-    /// Marks down an incarnation that a majority cannot reach, if it is dead or has been
-    /// unreachable for [`super::Setup::down_after_ticks`]. Until then, it only loses its inboxes,
-    /// after [`INBOX_TICKS`].
+    /// Marks a process that a majority cannot reach as down, if it is dead or has been unreachable
+    /// for [`super::Setup::down_after_ticks`]. Before that, only its inboxes (its subscribers'
+    /// transient queues) are deleted, after [`INBOX_TICKS`].
     fn act_on_confirmed_suspect(&self, process: NodeIncarnation) {
         let client = &self.setup.client;
         let unreachable_ticks = self

@@ -1,4 +1,5 @@
-//! The actor around the [`Sweep`]: its thread, mailbox, timer and clock.
+//! The actor around the [`Sweep`], the background task that looks after dormant replicas. It
+//! provides the sweep's thread, mailbox, timer and clock.
 
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use warren_directory::clock::own_ms;
 use super::Sweep;
 use crate::queue::handle::SweepEvent;
 
-/// The capacity of the mailbox. Peers' digests beyond it are dropped, and sent again.
+/// The capacity of the sweep's mailbox. If it is full, log digests from peers are dropped, and are
+/// sent again later.
 pub(in crate::replicas) const MAILBOX_CAPACITY: usize = 4_096;
 /// The longest delay of the timer, because the node's clock may be corrected meanwhile.
 const DELAY_MAX_MS: u64 = 10_000;
@@ -31,8 +33,8 @@ impl SweepActor {
         Self { sweep, timer: None }
     }
 
-    /// Takes a step if one is due, even while the mailbox never empties, and sets the timer for the
-    /// next.
+    /// Runs the sweep's next step if it is due, and sets the timer for the one after it. This is
+    /// called after each event too, so steps run even if the mailbox never empties.
     fn advance(&mut self, ctx: &mut Context<Self>) {
         let next_step_ms = self.sweep.next_step_ms(own_ms());
         if next_step_ms.is_some_and(|due_ms| due_ms <= own_ms()) {

@@ -19,7 +19,7 @@ pub const FRAME_OVERHEAD: usize = 8;
 /// The smallest `frame_max` a peer may ask for (AMQP 0-9-1, 4.2.3).
 pub const FRAME_MIN_SIZE: u32 = 4096;
 
-/// What a client sends first: AMQP 0-9-1.
+/// The protocol header with which an AMQP 0-9-1 client begins its connection.
 pub const PROTOCOL_HEADER: [u8; 8] = *b"AMQP\x00\x00\x09\x01";
 
 /// A whole heartbeat frame: on channel 0, and without a payload.
@@ -92,7 +92,8 @@ pub enum Error {
     BadEnd(u8),
 }
 
-/// Whether `input` begins with a method other than basic.ack, basic.reject and basic.nack.
+/// Whether `input` begins with a method frame that may depend on the metadata. That is any method
+/// but basic.ack, basic.reject and basic.nack.
 pub fn is_request(input: &[u8]) -> bool {
     let Some(method_id) = input.get(HEAD_LEN..HEAD_LEN + 4) else {
         return false;
@@ -125,7 +126,7 @@ pub fn decode(buffer: &mut BytesMut, frame_max: u32) -> Result<Option<Frame>, Er
 /// A frame in a buffer: its kind, channel and payload.
 pub type Peeked<'a> = (Kind, u16, &'a [u8]);
 
-/// The first frame in `buffer`. Returns `None` if the frame is incomplete.
+/// Returns the first frame in `buffer` without consuming it, or `None` if the frame is incomplete.
 ///
 /// `frame_max` counts the whole frame. Like RabbitMQ, we accept a payload of up to `frame_max`,
 /// eight bytes more than the specification allows, because some clients do not count the overhead.

@@ -1,4 +1,7 @@
 //! Performs the actions of a [`Backup`]: calls nodes, and writes the file.
+//!
+//! A queue's *backup snapshot* is the set of messages that it keeps for a running backup. The
+//! snapshot expires unless the tool renews it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,7 +20,7 @@ use super::file::{Writer, decode, encode};
 use super::nodes::{ANSWER_TIMEOUT, Nodes};
 use super::{Job, not_understood};
 
-/// The size of a part, which is that of a full log entry.
+/// The size of one record of messages in a backup, which is that of a full log entry.
 const PART_BYTES: usize = 1 << 20;
 /// The pause before a step is repeated, about as long as a commit on a slow disk.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -36,7 +39,8 @@ pub(super) enum Destination {
 /// Why one attempt at a backup has failed.
 struct AttemptFailure {
     failure: Failure,
-    /// Whether a queue has lost its backup snapshot, in which case another attempt may succeed.
+    /// Whether a queue has lost the set of messages that it kept for this backup, in which case
+    /// another attempt may succeed.
     is_snapshot_lost: bool,
 }
 
@@ -195,8 +199,8 @@ async fn write_on_other_thread(
     write.await.map_err(io::Error::other)?
 }
 
-/// Periodically renews the backup snapshots, which would expire otherwise. Only returns if a node
-/// refuses that.
+/// Periodically tells the queues to go on keeping their messages for this backup: their backup
+/// snapshots would expire otherwise. Only returns if a node refuses that.
 async fn renew_snapshots(backup: &RefCell<Backup>, mut nodes: Nodes<'_>) -> Failure {
     loop {
         sleep(Duration::from_millis(RENEW_MS)).await;
@@ -206,8 +210,9 @@ async fn renew_snapshots(backup: &RefCell<Backup>, mut nodes: Nodes<'_>) -> Fail
     }
 }
 
-/// Sends a step once to all queues of the backup, through the current node. Switches to the next
-/// node if this one does not reach them all. Returns the node's refusal, if it refuses.
+/// Sends `step`, such as the renewal or release of the backup snapshots, once to all queues of the
+/// backup, through the current node. Switches to the next node if this one does not reach them all.
+/// Returns the node's refusal, if it refuses.
 async fn send_to_all_queues(
     backup: &RefCell<Backup>,
     step: Step,
@@ -215,7 +220,8 @@ async fn send_to_all_queues(
 ) -> Option<Failure> {
     let ask = backup.borrow().ask_all(step);
     let queue_count = ask.groups.len();
-    // Time out just before the call does. If both switched nodes, one would be skipped.
+    // Time out just before `Nodes::call` does. If both it and this function switched nodes, one
+    // node would be skipped.
     let time_limit = ANSWER_TIMEOUT - PAUSE;
     let call = nodes.call::<Reply>(encode_call(&BackupCall::Ask(ask)));
     let has_reached_all = match timeout(time_limit, call).await {

@@ -19,7 +19,7 @@ use warren_proto::backup::{Record, record::Kind};
 const MAGIC: [u8; 8] = *b"WARRENBK";
 const VERSION: u32 = 2;
 
-/// Why a file is not a usable backup. The texts follow the file's name.
+/// Why a file is not a usable backup. Each error text is printed after the file's name.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error("cannot be read: {0}")]

@@ -1,4 +1,5 @@
-//! The tool's connection for a backup or a restore. It moves to another node when its own fails.
+//! The command-line tool's connection for a backup or a restore. It moves to another node when the
+//! node in use fails. An *item* is one request on that connection.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,8 +15,8 @@ use warren_machines::backup::{PATIENCE_MS, RENEW_MS};
 use super::super::{connect, find_node};
 use super::not_understood;
 
-/// How long a node has for its first attempt at an answer. A frozen one must not let the backup
-/// snapshots expire.
+/// The initial time limit for a node's answer. It is short enough that a frozen node does not let
+/// the queues' backup snapshots expire.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(2 * RENEW_MS);
 /// The pause before the next node is tried, about as long as an election.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -96,8 +97,8 @@ impl<'a> Nodes<'a> {
         self.addresses.rotate_left(1);
     }
 
-    /// Sends an item until a node answers or refuses it. Returns the answer, and the record that
-    /// follows it.
+    /// Sends the request `item`, to one node after the other, until a node answers or refuses it,
+    /// or the time is up. Returns the answer, and the backup record that follows it.
     pub(super) async fn call<T: DeserializeOwned>(
         &mut self,
         item: Bytes,
@@ -138,7 +139,7 @@ impl<'a> Nodes<'a> {
         }
     }
 
-    /// Sends an item that may take long and should not run on two nodes at once. Unlike
+    /// Sends a request that may take long and should not run on two nodes at once. Unlike
     /// [`Nodes::call`], gives one node the command's whole timeout to answer.
     pub(super) async fn call_slow<T: DeserializeOwned>(
         &mut self,
@@ -150,7 +151,8 @@ impl<'a> Nodes<'a> {
         answer
     }
 
-    /// Sends an item once, to the node in use. The answer is a line of JSON, followed by a record.
+    /// Sends the request `item` once, to the node in use. The answer is a line of JSON, followed by
+    /// a backup record.
     ///
     /// If this fails or is cancelled, the connection is dropped, so that no answer is taken for
     /// that of a later item.

@@ -1,4 +1,4 @@
-//! Sends a backup's records to the cluster, and keeps account of what has arrived.
+//! Sends a backup's records to the cluster, and tracks how many messages each queue has received.
 
 use std::fs::File;
 use std::io::Seek as _;
@@ -14,8 +14,8 @@ use super::file::{self, Reader, encode};
 use super::nodes::Nodes;
 use super::{Job, not_understood, open, rereadable, summary};
 
-/// The low bits of a restore's id. They repeat those of the backup's time, so that the restore
-/// cannot be resumed with another file.
+/// The mask for the low bits of a restore's id. Those bits are copied from the backup's timestamp,
+/// so that the restore cannot be resumed with another file.
 const BACKUP_BITS: u64 = (1 << 24) - 1;
 
 /// A queue that is being restored.

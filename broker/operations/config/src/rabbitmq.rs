@@ -1,5 +1,5 @@
 //! RabbitMQ's configuration as one more source of our options. It is read from
-//! `rabbitmq.config_dir` or [`default_dir`].
+//! `rabbitmq.config_dir` or `default_dir`.
 //!
 //! ```text
 //! rabbitmq.conf, conf.d, Erlang terms, variables ─▶ entries, by their keys in rabbitmq.conf ─▶ settings and notes
@@ -7,7 +7,7 @@
 //! the host's name, the home directory ─▶ the node's name, its data directory, the cluster's secret (`node`)
 //! ```
 //!
-//! A wrong value is an error, as in RabbitMQ. A key that is not translated gets a [`Note`] by its
+//! A wrong value is an error, as in RabbitMQ. A key that is not translated gets a `Note` by its
 //! class (`classes`).
 
 use std::collections::{BTreeMap, BTreeSet};

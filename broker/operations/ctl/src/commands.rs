@@ -1,4 +1,4 @@
-//! Every command. [`help`](super::help) sorts them by topic, and [`command`](super::command)
+//! Every command. `help` sorts them by topic, and [`command`](mod@super::command)
 //! explains the entries.
 
 use std::sync::OnceLock;

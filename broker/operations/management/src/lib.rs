@@ -10,10 +10,10 @@
 //! monitoring does not slow down messaging.
 //!
 //! The web console uses the same API, see [`console`]. Metrics for Prometheus have ports of their
-//! own, see [`metrics`].
+//! own, see `metrics`.
 //!
-//! Each endpoint is one line of the table in [`routes`], which names a verb of [`verbs`] or a
-//! handler of its own. Message statistics come from [`statistics`], which sums the counters of all
+//! Each endpoint is one line of the table in `routes`, which names a verb of [`verbs`] or a
+//! handler of its own. Message statistics come from `statistics`, which sums the counters of all
 //! nodes.
 
 use warren_admin::Admin;

@@ -10,7 +10,7 @@ use warren_model::name::UserName;
 use super::Api;
 use super::response::{Handled, Response};
 
-/// Runs a handler for this user. If it answers [`Response::unavailable`] while nodes are
+/// Runs a handler for this user. If it answers `Response::unavailable` while nodes are
 /// unreachable, the reason names them.
 pub async fn run(
     api: Rc<Api>,

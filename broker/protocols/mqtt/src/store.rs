@@ -13,7 +13,7 @@
 //!
 //! Invariants:
 //! - A client id has at most one owner. Only the owner changes the client's MQTT session.
-//! - A client is only changed between [`Store::take_client`] and [`Store::put_client`], which keep
+//! - A client is only changed between `Store::take_client` and `Store::put_client`, which keep
 //!   the accounts and the indexes.
 //! - A will leaves the store once: as a dead letter, or because it is cancelled.
 //! - A queue is pending deletion when its last hold ends, or if it never gets one. It is never held

@@ -64,8 +64,8 @@ thread_local! {
 }
 
 impl JobQueue {
-    /// Queues `job`, unless it is queued already. Returns false if the thread accepts no more jobs
-    /// for now.
+    /// Queues `job`, unless it is queued already. Returns false if the thread has reached its limit
+    /// of jobs.
     fn try_add<J: Job + 'static>(&mut self, job: &Arc<J>) -> bool {
         if self.free_slots == 0 {
             return false;

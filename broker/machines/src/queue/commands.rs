@@ -142,7 +142,7 @@ impl QueueMachine {
     /// Removes the ready and the delayed messages, and returns the count to report to the client.
     ///
     /// During a handover, a client may hold any of the messages that the previous leader could
-    /// deliver before the commit. These stay ready for now, and the end of the handover removes
+    /// deliver before the commit. These stay ready until the handover ends, which removes
     /// those that nobody holds.
     pub(super) fn purge(&mut self) -> u64 {
         self.expire_all();

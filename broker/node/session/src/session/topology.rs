@@ -355,7 +355,7 @@ impl Session {
     }
 
     /// Builds the metadata declaration of the queue `new` under this name. Its placement is this
-    /// node for now: `create_queue` replaces that if the queue needs replicas.
+    /// node, which `create_queue` replaces if the queue needs replicas.
     fn queue_declaration(&self, name: QueueName, new: &NewQueue<'_>) -> DeclareQueue {
         DeclareQueue {
             vhost: self.vhost.clone(),
